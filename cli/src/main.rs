@@ -26,6 +26,7 @@ mod supervise;
 mod support;
 mod up;
 mod upgrade;
+mod user;
 mod voters;
 
 /// Build Podium's image, and run clusters of it.
@@ -74,6 +75,9 @@ enum Run {
     Status(voters::Where),
     /// Print the administrator's kubeconfig.
     Kubeconfig(kubeconfig::Options),
+    /// Let people in with a kubeconfig of their own, and out again.
+    #[command(subcommand)]
+    User(user::Command),
     /// Show what a machine says, or said in boots before.
     Logs(logs::Options),
     /// Pack what machines said and how they are into a file, without secrets.
@@ -146,6 +150,7 @@ fn run_command(dir: &std::path::Path, run: Run) -> anyhow::Result<()> {
         Run::Down(down) => up::down(dir, &down.name.name, down.force, down.delete),
         Run::Status(at) => status::run(dir, &at),
         Run::Kubeconfig(options) => kubeconfig::run(dir, &options),
+        Run::User(command) => user::run(dir, &command),
         Run::Logs(options) => logs::run(dir, &options),
         Run::Support(options) => support::run(dir, &options),
         Run::Voters(at) => voters::list(dir, &at),
@@ -198,6 +203,9 @@ mod tests {
             &["podium", "cluster", "status"],
             &["podium", "fault", "cut", "n1", "n2", "--name", "demo"],
             &["podium", "capture", "n1", "n2", "--seconds", "3"],
+            &["podium", "user", "add", "anna", "--role", "edit", "--namespace", "shop"],
+            &["podium", "user", "list", "--name", "demo"],
+            &["podium", "user", "remove", "anna", "--endpoint", "10.0.2.11:6443"],
             &["podium", "voters", "--endpoint", "10.0.2.11:6443"],
             &["podium", "replace", "n2", "--name", "demo"],
             &["podium", "logs", "n2", "--boot", "-1", "--endpoint", "10.0.2.11:6443"],

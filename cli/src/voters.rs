@@ -3,6 +3,7 @@
 //! The cluster chooses its voters by itself; an administrator says whom it may choose. That stands in a Machine's `spec.voting`, so
 //! each of these commands writes one word, and the leader does the rest as soon as it is safe.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -35,6 +36,19 @@ impl Where {
     pub(crate) fn rig(&self) -> Option<&str> {
         self.endpoint.is_none().then_some(self.name.name.as_str())
     }
+
+    /// The cluster's name.
+    pub(crate) fn cluster(&self) -> &str {
+        &self.name.name
+    }
+}
+
+/// A cluster's API, for its administrator.
+pub(crate) struct Api {
+    pub(crate) https: Https,
+    pub(crate) server: SocketAddr,
+    /// The certificate that its servers are known by, in PEM.
+    pub(crate) authority: String,
 }
 
 /// A machine of a cluster.
@@ -99,13 +113,20 @@ pub(crate) fn say(dir: &Path, machine: &Machine, word: Word) -> anyhow::Result<(
 
 /// The cluster's API, for its administrator.
 pub(crate) fn api(dir: &Path, at: &Where) -> anyhow::Result<Https> {
+    Ok(connect(dir, at)?.https)
+}
+
+/// The same, with where it is.
+pub(crate) fn connect(dir: &Path, at: &Where) -> anyhow::Result<Api> {
     let layout = Layout::new(dir, &at.name.name)?;
     let folder = at.credentials.clone().unwrap_or_else(|| layout.cluster());
     let credentials = Credentials::open(&folder).context("the cluster's secrets")?;
     let server = server(&layout, at.endpoint.as_deref())?;
     let authority = cluster_authority(server, credentials.token())?;
     let (certificate, key) = (credentials.certificate_pem()?, credentials.key_pem()?);
-    Https::with_client(server, &server.ip().to_string(), &authority, &certificate, &key)
+    let name = server.ip().to_string();
+    let https = Https::with_client(server, &name, &authority, &certificate, &key)?;
+    Ok(Api { https, server, authority })
 }
 
 fn draw(machines: &[Value], nodes: &[Value], leader: &str) -> String {

@@ -10,7 +10,7 @@ use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
 use crate::bytes::sha256_hex;
 use crate::deb::{self, Tree};
 use crate::fetch::{self, FetchError};
-use crate::initramfs::{self, Contents};
+use crate::initramfs::{self, Contents, Effort};
 use crate::lock::{Lock, Role};
 use crate::release::{os_release, podium_release};
 use crate::{disk, modules, template, uki};
@@ -98,7 +98,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         os_release: &os_release,
         podium_release: &podium_release(version, uname, built),
     });
-    let initramfs = initramfs::pack(&tree).context("compressing the initramfs")?;
+    let initramfs = initramfs::pack(&tree, Effort::Great).context("compressing the initramfs")?;
     let drivers = modules.files.keys().cloned().chain(modules::built_in(built_in));
     let uki = uki::assemble(&uki::Parts {
         stub,

@@ -1,14 +1,19 @@
 //! Another version out of a finished image, for tests of upgrades: it costs a second, and not a build.
 //!
 //! The kernel unpacks archives one after the other, and files of a later one take the place of those before: so a second archive behind
-//! the initramfs changes names, versions and programs.
+//! the initramfs gives it another version. What is to be different in the first one is packed anew.
+//!
+//! Nothing that ships has a fault planted in it. Versions that must not stay get theirs from [`faulty`], or from the kernel's command line.
 
 use anyhow::Context as _;
 use podium_init::os_image::{Manifest, OsVersion, sections};
 
+use crate::initramfs::{self, Effort};
 use crate::newc::{self, Node, Tree};
 use crate::release::{built, os_release, podium_release};
 use crate::uki::{self, Parts};
+
+pub mod faulty;
 
 /// What is to be different.
 #[derive(Clone, Debug, Default)]
@@ -17,8 +22,8 @@ pub struct Change {
     pub version: OsVersion,
     /// More words for the kernel's command line. The last of its kind counts.
     pub command_line: String,
-    /// Files that take the place of those with the same path.
-    pub files: Tree,
+    /// The machine's root file system, if it is another one. [`root`] gives what an image has.
+    pub root: Option<Tree>,
     /// What is spoiled, if anything is.
     pub damage: Option<Damage>,
 }
@@ -36,27 +41,26 @@ pub enum Damage {
 /// `uki` is no image of Podium, or `stub` no stub.
 pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8>> {
     let known = Manifest::read(uki)?;
-    let all = sections(uki)?;
-    let section = |name: &str| {
-        let section = all.iter().find(|section| section.name == name);
-        section.and_then(|section| section.of(uki)).with_context(|| format!("no section {name}"))
-    };
+    let section = |name: &str| section(uki, name);
     let text = |name: &str| anyhow::Ok(std::str::from_utf8(section(name)?)?);
     let uname = text(".uname")?;
     let built = built(text(".osrel")?).context("the image does not say when it was built")?;
     let os_release = os_release(change.version, built);
-    let mut files = change.files.clone();
     let release = podium_release(change.version, uname, built);
-    for (path, text) in [("etc/os-release", &os_release), ("etc/podium-release", &release)] {
-        files.insert(path.to_owned(), Node::File(0o644, text.clone().into_bytes()));
-    }
-    let mut initramfs = section(".initrd")?.to_vec();
+    let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
+    let file = |(path, text): (&str, &String)| {
+        (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
+    };
+    let mut initramfs = match &change.root {
+        Some(root) => initramfs::pack(root, Effort::Small)?,
+        None => section(".initrd")?.to_vec(),
+    };
     if change.damage == Some(Damage::Initramfs) {
         // Behind the head by which the kernel knows how it is compressed.
         initramfs.iter_mut().skip(4).take(512).for_each(|byte| *byte = !*byte);
     }
     initramfs.resize(initramfs.len().next_multiple_of(4), 0);
-    initramfs.extend(newc::write(&files));
+    initramfs.extend(newc::write(&files.map(file).into()));
     let command_line = format!("{} {}", text(".cmdline")?, change.command_line);
     Ok(uki::assemble(&Parts {
         stub,
@@ -69,36 +73,72 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     })?)
 }
 
+/// The root file system of an image, as it was built: not of a derived one.
+///
+/// # Errors
+/// `uki` is no image of Podium.
+pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
+    let archive = zstd::decode_all(section(uki, ".initrd")?).context("decompressing it")?;
+    Ok(newc::read(&archive)?)
+}
+
+fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {
+    let all = sections(uki)?;
+    let section = all.iter().find(|section| section.name == name);
+    section.and_then(|section| section.of(uki)).with_context(|| format!("no section {name}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
 
+    fn image(stub: &[u8], initramfs: &[u8]) -> Vec<u8> {
+        let version = "0.1.0".parse().expect("a version");
+        uki::assemble(&Parts {
+            stub,
+            manifest: &Manifest { version, architecture: "amd64".into(), ..Manifest::default() },
+            command_line: "quiet",
+            os_release: &os_release(version, 7),
+            uname: "6.12",
+            kernel: b"a kernel",
+            initramfs,
+        })
+        .expect("an image")
+    }
+
+    #[test]
+    fn another_root_is_packed_and_named_by_its_digest() {
+        let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
+        let file = |text: &str| Node::File(0o755, text.into());
+        let tree: Tree = [("init", "one"), ("node", "two")]
+            .map(|(path, text)| (path.to_owned(), file(text)))
+            .into();
+        let uki = image(&stub, &initramfs::pack(&tree, Effort::Small).expect("packed"));
+        let mut other = root(&uki).expect("its root");
+        assert_eq!(other, tree);
+        other.remove("init");
+        other.insert("node".to_owned(), file("three"));
+        let change = Change { root: Some(other.clone()), ..Change::default() };
+        let derived = derive(&uki, &stub, &change).expect("derived");
+        let initramfs = section(&derived, ".initrd").expect("a section");
+        let packed = initramfs::pack(&other, Effort::Small).expect("packed");
+        assert!(initramfs.starts_with(&packed));
+        let said = Manifest::read(&derived).expect("an image").contents;
+        let digest = <sha2::Sha256 as sha2::Digest>::digest(initramfs);
+        assert_eq!(said.get(".initrd"), Some(&digest.into()));
+    }
+
     #[test]
     fn a_derived_image_is_another_version_with_the_same_kernel() {
         let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
-        let [one, two] = ["0.1.0", "0.2.0"].map(|text| text.parse().expect("a version"));
-        let uki = uki::assemble(&Parts {
-            stub: &stub,
-            manifest: &Manifest {
-                version: one,
-                architecture: "amd64".into(),
-                ..Manifest::default()
-            },
-            command_line: "quiet",
-            os_release: &os_release(one, 7),
-            uname: "6.12",
-            kernel: b"a kernel",
-            initramfs: b"an archive",
-        })
-        .expect("an image");
+        let two = "0.2.0".parse().expect("a version");
+        let uki = image(&stub, b"an archive");
         let change = Change { version: two, command_line: "panic=1".into(), ..Change::default() };
         let derived = derive(&uki, &stub, &change).expect("derived");
         let of = |image: &[u8], name: &str| {
-            let all = sections(image).expect("sections");
-            let section = all.iter().find(|section| section.name == name).expect("it is there");
-            String::from_utf8_lossy(section.of(image).expect("whole")).into_owned()
+            String::from_utf8_lossy(section(image, name).expect("a section")).into_owned()
         };
         assert_eq!(Manifest::read(&derived).expect("an image").version, two);
         assert_eq!(of(&derived, ".cmdline"), "quiet panic=1");

@@ -253,6 +253,39 @@ pub fn read_esp_file(path: &Path, name: &str) -> Result<Vec<u8>, DiskError> {
     Ok(bytes)
 }
 
+/// A file by its path, and its bytes if they can be read.
+pub type EspFile = (String, Option<Vec<u8>>);
+
+/// What is in the ESP of a disk image, folder by folder.
+///
+/// # Errors
+/// [`DiskError::Io`].
+pub fn read_esp(path: &Path) -> Result<Vec<EspFile>, DiskError> {
+    let mut part = fscommon::StreamSlice::new(File::open(path)?, ESP_START, ESP_START + ESP_BYTES)?;
+    let mut bytes = Vec::new();
+    part.read_to_end(&mut bytes)?;
+    let volume = fatfs::FileSystem::new(Cursor::new(bytes), fatfs::FsOptions::new())?;
+    let (mut files, mut folders) = (Vec::new(), vec![(String::new(), volume.root_dir())]);
+    while let Some((path, folder)) = folders.pop() {
+        for entry in folder.iter() {
+            let entry = entry?;
+            let name = entry.file_name();
+            if name == "." || name == ".." {
+                continue;
+            }
+            let inside = format!("{path}/{name}");
+            if entry.is_dir() {
+                folders.push((inside, entry.to_dir()));
+            } else {
+                let mut bytes = Vec::new();
+                let read = entry.to_file().read_to_end(&mut bytes);
+                files.push((inside, read.ok().map(|_| bytes)));
+            }
+        }
+    }
+    Ok(files)
+}
+
 /// The FAT driver wants to write its dirty flag even when it only reads; nothing reaches the file.
 struct ReadOnly<T>(T);
 
@@ -315,6 +348,13 @@ mod tests {
         assert_eq!(read_esp_file(&path, "podium/config.yaml").expect("read"), b"kind: second\n");
         let slot = read_esp_file(&path, "EFI/Linux/podium-1.2.3+3-0.efi");
         assert_eq!(slot.expect("read"), b"a kernel");
+        let mut files = read_esp(&path).expect("read");
+        files.sort();
+        let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
+        let slot = "/EFI/Linux/podium-1.2.3+3-0.efi";
+        let manager = "/EFI/BOOT/BOOTX64.EFI";
+        assert_eq!(names, [manager, slot, "/loader/loader.conf", "/podium/config.yaml"]);
+        assert_eq!(files[0].1.as_deref(), Some(&b"a boot manager"[..]));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! One section of a 64-bit little-endian ELF file, by name: all that a kernel module is asked for.
 
+use std::ops::Range;
+
 use crate::bytes::{self, Truncated};
 
 /// Why a file has no such section.
@@ -21,6 +23,15 @@ pub enum ElfError {
 /// # Errors
 /// [`ElfError`].
 pub fn section<'a>(file: &'a [u8], name: &str) -> Result<&'a [u8], ElfError> {
+    let Range { start, end } = place(file, name)?;
+    Ok(bytes::slice(file, start, end - start)?)
+}
+
+/// Where in the file that is.
+///
+/// # Errors
+/// [`ElfError`].
+pub fn place(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
     if !file.starts_with(b"\x7fELF\x02\x01") {
         return Err(ElfError::Magic);
     }
@@ -31,10 +42,11 @@ pub fn section<'a>(file: &'a [u8], name: &str) -> Result<&'a [u8], ElfError> {
     let count = usize::from(bytes::u16_le(file, 0x3c)?);
     let names = usize::from(bytes::u16_le(file, 0x3e)?);
     let header = |index: usize| table.saturating_add(index.saturating_mul(entry_bytes));
-    let contents = |at: usize| -> Result<&'a [u8], Truncated> {
-        bytes::slice(file, offset(at.saturating_add(0x18))?, offset(at.saturating_add(0x20))?)
+    let contents = |at: usize| -> Result<Range<usize>, Truncated> {
+        let (from, length) = (offset(at.saturating_add(0x18))?, offset(at.saturating_add(0x20))?);
+        bytes::slice(file, from, length).map(|_| from..from + length)
     };
-    let strings = contents(header(names))?;
+    let strings = file.get(contents(header(names))?).unwrap_or_default();
     for index in 0..count {
         let at = header(index);
         let from = usize::try_from(bytes::u32_le(file, at)?).unwrap_or(usize::MAX);

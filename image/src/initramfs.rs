@@ -56,8 +56,14 @@ const FOLDERS: &[&str] = &[
     "var",
 ];
 
-/// zstd's level: 19 takes seconds and saves a megabyte over the default; the kernel unpacks both at the same speed.
-const LEVEL: i32 = 19;
+/// How hard zstd tries. The kernel unpacks all levels at the same speed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effort {
+    /// For a second: what is booted once.
+    Small,
+    /// For half a minute, which saves megabytes: what ships.
+    Great,
+}
 
 /// The tree, before it is packed.
 pub fn tree(contents: &Contents<'_>) -> Tree {
@@ -100,9 +106,13 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
 ///
 /// # Errors
 /// Those of the compressor; memory is the only one that happens.
-pub fn pack(tree: &Tree) -> io::Result<Vec<u8>> {
+pub fn pack(tree: &Tree, effort: Effort) -> io::Result<Vec<u8>> {
     let archive = newc::write(tree);
-    let mut encoder = zstd::Encoder::new(Vec::new(), LEVEL)?;
+    let level = match effort {
+        Effort::Small => 3,
+        Effort::Great => 19,
+    };
+    let mut encoder = zstd::Encoder::new(Vec::new(), level)?;
     encoder.include_checksum(false)?;
     encoder.set_pledged_src_size(u64::try_from(archive.len()).ok())?;
     encoder.write_all(&archive)?;

@@ -5,6 +5,27 @@
 
 use std::collections::BTreeMap;
 
+use crate::bytes::{self, Truncated, align};
+
+/// Why bytes are no archive.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NewcError {
+    /// Something else begins where an entry should.
+    #[error("no entry begins at byte {0}")]
+    Entry(usize),
+    /// It ends early.
+    #[error("reading the archive")]
+    Truncated(#[from] Truncated),
+    /// A kind of file that no image of ours has.
+    #[error("{path} has the mode {mode:o}")]
+    Kind {
+        /// Which.
+        path: String,
+        /// Kind and permissions.
+        mode: u32,
+    },
+}
+
 /// What stands at a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Node {
@@ -21,7 +42,10 @@ pub enum Node {
 /// A tree by path, without a leading slash.
 pub type Tree = BTreeMap<String, Node>;
 
+const MAGIC: &[u8] = b"070701";
 const TRAILER: &str = "TRAILER!!!";
+/// The magic and 13 numbers of eight digits.
+const HEADER_BYTES: usize = 110;
 
 /// The archive of a tree.
 ///
@@ -69,7 +93,7 @@ fn entry(out: &mut Vec<u8>, numbers: [u32; 5], path: &str, data: &[u8]) {
         length(path.len() + 1),
         0,
     ];
-    out.extend_from_slice(b"070701");
+    out.extend_from_slice(MAGIC);
     for field in fields {
         out.extend_from_slice(format!("{field:08x}").as_bytes());
     }
@@ -78,6 +102,44 @@ fn entry(out: &mut Vec<u8>, numbers: [u32; 5], path: &str, data: &[u8]) {
     out.resize(out.len().next_multiple_of(4), 0);
     out.extend_from_slice(data);
     out.resize(out.len().next_multiple_of(4), 0);
+}
+
+/// The tree of an archive. Owners and times are nobody's there, as [`write`] has them.
+///
+/// # Errors
+/// [`NewcError`].
+pub fn read(archive: &[u8]) -> Result<Tree, NewcError> {
+    let mut tree = Tree::new();
+    let mut at = 0;
+    loop {
+        let header = bytes::slice(archive, at, HEADER_BYTES)?;
+        let field = |index: usize| {
+            let digits = header.get(MAGIC.len() + index * 8..).and_then(|rest| rest.get(..8));
+            let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
+            digits.and_then(|it| u32::from_str_radix(it, 16).ok()).ok_or(NewcError::Entry(at))
+        };
+        let size = |index| field(index).map(|size| usize::try_from(size).unwrap_or(usize::MAX));
+        if !header.starts_with(MAGIC) {
+            return Err(NewcError::Entry(at));
+        }
+        let (mode, length, name_length) = (field(1)?, size(6)?, size(11)?);
+        let name = bytes::slice(archive, at + HEADER_BYTES, name_length)?;
+        let path = String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
+        let from = align(at + HEADER_BYTES + name_length, 4);
+        let data = bytes::slice(archive, from, length)?;
+        if path == TRAILER {
+            return Ok(tree);
+        }
+        let node = match mode & 0o170_000 {
+            0o040_000 => Node::Folder(mode & 0o7777),
+            0o100_000 => Node::File(mode & 0o7777, data.to_vec()),
+            0o120_000 => Node::Link(String::from_utf8_lossy(data).into_owned()),
+            0o020_000 => Node::Device(mode & 0o7777, field(9)?, field(10)?),
+            _ => return Err(NewcError::Kind { path, mode }),
+        };
+        tree.insert(path, node);
+        at = align(from + length, 4);
+    }
 }
 
 #[cfg(test)]
@@ -132,5 +194,21 @@ mod tests {
             nodes.iter().rev().map(|(path, node)| ((*path).to_owned(), node.clone())).collect();
         assert_eq!(write(&forward), write(&backward));
         assert_eq!(write(&forward).len() % 512, 0);
+    }
+
+    #[test]
+    fn what_is_written_is_read_again() {
+        let tree: Tree = [
+            ("dev", Node::Folder(0o755)),
+            ("dev/console", Node::Device(0o600, 5, 1)),
+            ("etc-x", Node::Link("../init".to_owned())),
+            ("init", Node::File(0o755, b"program".to_vec())),
+        ]
+        .map(|(path, node)| (path.to_owned(), node))
+        .into();
+        let archive = write(&tree);
+        assert_eq!(read(&archive), Ok(tree));
+        assert!(matches!(read(&archive[..300]), Err(NewcError::Truncated(_))));
+        assert_eq!(read(&[b'x'; 200]), Err(NewcError::Entry(0)));
     }
 }

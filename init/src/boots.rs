@@ -260,9 +260,9 @@ mod tests {
         let tried = Some(Tries { left: 2, done: 1 });
         let boots = judged([None, tried]);
         assert_eq!(boots.summary(), "0.2.0 is on trial; 0.1.0 rests");
-        assert!(boots.is_on_trial() && !boots.may_go_on(Duration::from_secs(60)));
+        assert!(boots.is_on_trial() && !boots.may_go_on(Duration::from_secs(150)));
         let alone = judged([Some(Tries::REST), tried]);
-        assert!(alone.may_go_on(Duration::from_secs(60)), "it would come back as it is");
+        assert!(alone.may_go_on(Duration::from_secs(150)), "it would come back as it is");
         let boots = judged([None, None]);
         assert!(boots.status.blessed && !boots.is_on_trial());
         let boots = judged([None, Some(Tries::NEW)]);

@@ -29,7 +29,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
-pub const LEVEL: u32 = 1;
+pub const LEVEL: u32 = 2;
 /// An Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
 /// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
@@ -77,6 +77,30 @@ pub struct Cluster {
     pub voters: Option<u32>,
     /// Whoever signs images of the operating system: Ed25519. With none, an administrator's word is enough.
     pub upgrade_keys: Vec<[u8; UPGRADE_KEY_BYTES]>,
+    /// What pods have to keep to where their namespace says nothing; the same on all machines of a cluster.
+    pub pod_security: Option<PodSecurity>,
+    /// Who issues the tokens of ServiceAccounts, as others know it: a URL; the usual one if nothing is said.
+    pub issuer: Option<String>,
+}
+
+/// Levels of Kubernetes' Pod Security Standards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PodSecurity {
+    /// Pods may ask for everything; so it is if nothing is said.
+    Privileged,
+    /// Nothing by which a pod is known to get hold of its machine.
+    Baseline,
+    /// What pods should do with.
+    Restricted,
+}
+
+impl MachineConfig {
+    /// The lowest [`LEVEL`] whose programs read it.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        let cluster = &self.cluster;
+        if cluster.pod_security.is_none() && cluster.issuer.is_none() { 1 } else { 2 }
+    }
 }
 
 /// How packets of pods reach other machines.

@@ -126,9 +126,10 @@ impl Trial {
     }
 
     /// Whether the watchdog may be kept from resetting the machine. A node that hangs for as long as this has taken PID 1's own
-    /// measures with it.
+    /// measures with it, which leave a reason behind and so come first.
     pub(crate) fn may_go_on(&self, now: Duration) -> bool {
-        !self.fallback || now < self.heard + SILENCE * 2 * self.factor
+        let last_measure = (self.heard + SILENCE * self.factor).max(self.limit());
+        !self.fallback || now < last_measure + SILENCE * self.factor
     }
 
     fn silent_at(&self) -> Duration {
@@ -246,8 +247,12 @@ mod tests {
     #[test]
     fn the_watchdog_ends_what_nothing_else_has_ended() {
         let mut trial = Trial::new(1, true);
-        trial.step(Duration::from_secs(10), SERVING);
-        assert!(trial.may_go_on(Duration::from_secs(69)));
-        assert!(!trial.may_go_on(Duration::from_secs(70)));
+        let ends = |trial: &Trial| {
+            let mut seconds = (0..1000).map(Duration::from_secs);
+            seconds.find(|now| !trial.may_go_on(*now)).map(|now| now.as_secs())
+        };
+        assert_eq!(ends(&trial), Some(150), "it is given up before that");
+        trial.step(Duration::from_secs(110), SERVING);
+        assert_eq!(ends(&trial), Some(170));
     }
 }

@@ -22,7 +22,7 @@ use crate::vm::{Vm, VmOptions};
 pub mod api;
 pub mod forward;
 
-pub use api::kubeconfig;
+pub use api::{Login, kubeconfig, kubeconfig_for};
 
 /// The LAN of every rig; it exists only inside its switch, so rigs do not meet.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);

@@ -132,6 +132,27 @@ impl Credentials {
     }
 }
 
+/// A person's new key, and what asks a cluster for a certificate for it.
+#[derive(Debug)]
+pub struct NewKey {
+    /// The private key, in PEM.
+    pub key_pem: String,
+    /// A PKCS#10 request (RFC 2986) in DER, signed with the key. Who it is for, the cluster says.
+    pub request: Vec<u8>,
+}
+
+impl NewKey {
+    /// Makes one.
+    ///
+    /// # Errors
+    /// There are no random numbers.
+    pub fn make() -> anyhow::Result<Self> {
+        let key = KeyPair::generate().context("make a key")?;
+        let request = CertificateParams::default().serialize_request(&key)?;
+        Ok(Self { key_pem: key.serialize_pem(), request: request.der().to_vec() })
+    }
+}
+
 fn random_bytes() -> anyhow::Result<Vec<u8>> {
     let mut bytes = vec![0; TOKEN_BYTES];
     getrandom::fill(&mut bytes).context("read random bytes")?;

@@ -1,15 +1,38 @@
 //! A machine's disk as a sparse file of the host.
 
+use std::fs::File;
+use std::io::{Read as _, Seek as _};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+use rustix::fs::{SeekFrom, seek};
+
+const SECTOR_BYTES: u64 = 512;
+
+/// The bytes of a partition, counted from 1 (UEFI specification, 5.3.3: the table begins at the third sector, and none of our
+/// images has it elsewhere).
+///
+/// # Errors
+/// The disk cannot be read.
+pub fn partition(disk: &Path, number: u64) -> anyhow::Result<Range<u64>> {
+    const ENTRY_BYTES: u64 = 128;
+    let mut sectors = [0; 16];
+    let at = 2 * SECTOR_BYTES + (number - 1) * ENTRY_BYTES + 32;
+    File::open(disk)?.read_exact_at(&mut sectors, at)?;
+    let [first, last] = [0, 8].map(|at| {
+        sectors.iter().skip(at).take(8).rev().fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
+    });
+    Ok(first * SECTOR_BYTES..(last + 1) * SECTOR_BYTES)
+}
 
 /// Flips the lowest bit of the first byte of every `marker` in a sparse file.
 pub(crate) fn flip_bits(path: &Path, marker: &[u8]) -> anyhow::Result<usize> {
-    use std::os::unix::fs::FileExt as _;
-    let file = std::fs::File::options().read(true).write(true).open(path)?;
+    let file = File::options().read(true).write(true).open(path)?;
     let mut flipped = 0;
     let mut at = 0;
-    while let Ok(start) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
-        at = rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(start))?;
+    while let Ok(start) = seek(&file, SeekFrom::Data(at)) {
+        at = seek(&file, SeekFrom::Hole(start))?;
         let mut bytes = vec![0; usize::try_from(at - start)?];
         file.read_exact_at(&mut bytes, start)?;
         let found = bytes.windows(marker.len().max(1)).enumerate().filter(|(_, it)| *it == marker);
@@ -24,24 +47,31 @@ pub(crate) fn flip_bits(path: &Path, marker: &[u8]) -> anyhow::Result<usize> {
 }
 
 /// Copies a file and keeps its holes.
-pub(crate) fn copy_sparse(from: &Path, to: &Path) -> anyhow::Result<()> {
-    use rustix::fs::{SeekFrom, seek};
-    use std::io::{Read as _, Seek as _};
-    let mut source = std::fs::File::open(from)?;
-    let mut target = std::fs::File::create(to)?;
-    let mut end = 0;
-    loop {
-        let start = match seek(&source, SeekFrom::Data(end)) {
+///
+/// # Errors
+/// One cannot be read, or the other not written.
+pub fn copy_sparse(from: &Path, to: &Path) -> anyhow::Result<()> {
+    copy_part(from, 0..std::fs::metadata(from)?.len(), to)
+}
+
+/// The same of a part of a file.
+///
+/// # Errors
+/// One cannot be read, or the other not written.
+pub fn copy_part(from: &Path, part: Range<u64>, to: &Path) -> anyhow::Result<()> {
+    let (mut source, mut target) = (File::open(from)?, File::create(to)?);
+    let mut at = part.start;
+    while at < part.end {
+        let start = match seek(&source, SeekFrom::Data(at)) {
             Err(rustix::io::Errno::NXIO) => break,
-            start => start?,
+            start => start?.min(part.end),
         };
-        end = seek(&source, SeekFrom::Hole(start))?;
+        at = seek(&source, SeekFrom::Hole(start))?.min(part.end);
         source.seek(std::io::SeekFrom::Start(start))?;
-        target.seek(std::io::SeekFrom::Start(start))?;
-        std::io::copy(&mut source.by_ref().take(end - start), &mut target)?;
+        target.seek(std::io::SeekFrom::Start(start - part.start))?;
+        std::io::copy(&mut source.by_ref().take(at - start), &mut target)?;
     }
-    target.set_len(source.metadata()?.len())?;
-    Ok(())
+    Ok(target.set_len(part.end - part.start)?)
 }
 
 #[cfg(test)]
@@ -50,10 +80,10 @@ mod tests {
 
     #[test]
     fn a_copy_has_the_same_bytes_and_holes() {
-        use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+        use std::os::unix::fs::MetadataExt as _;
         let folder = tempfile::tempdir().expect("folder");
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
-        let file = std::fs::File::create(&from).expect("file");
+        let file = File::create(&from).expect("file");
         file.write_all_at(b"front", 3).expect("write");
         file.write_all_at(b"middle", 5 << 20).expect("write");
         file.set_len(64 << 20).expect("grow");
@@ -61,11 +91,25 @@ mod tests {
         assert!(std::fs::read(&from).expect("read") == std::fs::read(&to).expect("read"));
         let allocated_bytes = to.metadata().expect("metadata").blocks() * 512;
         assert!(allocated_bytes < 1 << 20, "{allocated_bytes}");
+        copy_part(&from, 5..(5 << 20) + 3, &to).expect("copy");
+        let part = std::fs::read(&to).expect("read");
+        assert_eq!((&part[..4], part.len()), (&b"ont\0"[..], (5 << 20) - 2));
+        assert_eq!(part[part.len() - 4..], *b"\0mid");
+    }
+
+    #[test]
+    fn partitions_are_found_in_the_table() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        for (entry, sectors) in [(0, [2048_u64, 4095]), (1, [4096, 8191])] {
+            let bytes = sectors.map(u64::to_le_bytes).concat();
+            file.as_file().write_all_at(&bytes, 1024 + entry * 128 + 32).expect("written");
+        }
+        let found = [1, 2].map(|number| partition(file.path(), number).expect("a table"));
+        assert_eq!(found, [1 << 20..2 << 20, 2 << 20..4 << 20]);
     }
 
     #[test]
     fn every_marker_is_spoiled_and_nothing_else() {
-        use std::os::unix::fs::FileExt as _;
         let file = tempfile::NamedTempFile::new().expect("a file");
         let write = |bytes: &[u8], at| file.as_file().write_all_at(bytes, at).expect("write");
         write(b"one marker here", 5);

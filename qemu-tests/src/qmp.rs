@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Qmp {
     reader: BufReader<UnixStream>,
+    resets: Vec<SystemTime>,
 }
 
 impl Qmp {
@@ -34,7 +35,7 @@ impl Qmp {
             }
         };
         stream.set_read_timeout(Some(ANSWER_DEADLINE))?;
-        let mut qmp = Self { reader: BufReader::new(stream) };
+        let mut qmp = Self { reader: BufReader::new(stream), resets: Vec::new() };
         qmp.line()?;
         qmp.command("qmp_capabilities", json!({}))?;
         Ok(qmp)
@@ -60,11 +61,28 @@ impl Qmp {
         }
     }
 
+    /// When the machine began anew since it was switched on, whoever wanted it.
+    ///
+    /// # Errors
+    /// QEMU does not answer.
+    pub fn resets(&mut self) -> anyhow::Result<Vec<SystemTime>> {
+        // What has happened before the answer is said before it.
+        self.command("query-status", json!({}))?;
+        Ok(self.resets.clone())
+    }
+
     fn line(&mut self) -> anyhow::Result<Value> {
         let mut line = String::new();
         if self.reader.read_line(&mut line)? == 0 {
             bail!("QEMU has closed its control channel");
         }
-        Ok(serde_json::from_str(&line)?)
+        let said: Value = serde_json::from_str(&line)?;
+        if said["event"] == "RESET" {
+            let number = |unit| said["timestamp"][unit].as_u64().unwrap_or_default();
+            let since_1970 = Duration::from_secs(number("seconds"))
+                + Duration::from_micros(number("microseconds"));
+            self.resets.push(SystemTime::UNIX_EPOCH + since_1970);
+        }
+        Ok(said)
     }
 }

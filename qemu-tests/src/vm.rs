@@ -2,9 +2,9 @@
 
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use podium_switch::{MacAddress, PortConfig};
@@ -17,6 +17,7 @@ use crate::links::machine_name;
 use crate::process::Child;
 use crate::qmp::Qmp;
 use crate::volatile::{self, Chance, Lost};
+use crate::write_log::WriteLog;
 
 mod memory;
 
@@ -24,8 +25,8 @@ const QEMU: &str = "qemu-system-x86_64";
 /// Debian's OVMF, the 4 MiB build.
 const OVMF_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 const OVMF_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
-/// The machine's own copy, in its folder.
-pub(crate) const UEFI_VARIABLES: &str = "uefi-variables.fd";
+/// What a machine's firmware remembers, in the machine's folder.
+pub const UEFI_VARIABLES: &str = "uefi-variables.fd";
 
 /// QEMU's name and version, as it says it.
 ///
@@ -269,6 +270,25 @@ impl Vm {
         Ok(lost)
     }
 
+    /// All that was written to the disk since the machine was switched on.
+    ///
+    /// # Errors
+    /// The disk has no volatile cache, and so no such log.
+    pub fn writes(&self) -> anyhow::Result<WriteLog> {
+        WriteLog::open(&self.write_log())
+    }
+
+    /// Cuts the power of a machine whose disk has a volatile cache, and moves away the disk as it was when the machine was switched on,
+    /// and the log of all that was written to it since.
+    ///
+    /// # Errors
+    /// There is no such cache, QEMU cannot be killed, or the files not be moved.
+    pub fn take_writes(&mut self, disk: &Path, log: &Path) -> anyhow::Result<()> {
+        self.cut_power()?;
+        std::fs::rename(self.durable(), disk)?;
+        Ok(std::fs::rename(self.write_log(), log)?)
+    }
+
     /// Presses the power button and waits until the machine is off. `false`: it still ran at `limit`.
     ///
     /// # Errors
@@ -349,6 +369,15 @@ impl Vm {
     #[must_use]
     pub fn boots(&self) -> u32 {
         self.boots
+    }
+
+    /// When it began anew since it was switched on, whoever wanted it.
+    ///
+    /// # Errors
+    /// It is off, or QEMU does not answer.
+    pub fn resets(&mut self) -> anyhow::Result<Vec<SystemTime>> {
+        let name = self.name();
+        self.running.as_mut().with_context(|| format!("{name} is off"))?.qmp.resets()
     }
 
     /// The id of QEMU's process, if it is on.

@@ -4,6 +4,8 @@
 //! function whose name is its claim.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, frozen};
@@ -164,6 +166,22 @@ fn exec_gives_a_terminal(rig: &mut Rig) -> anyhow::Result<()> {
     terminal.type_text("exit 7\r")?;
     let end = terminal.wait(PATIENCE)?;
     ensure!(end.code() == Some(7), "{end}");
+    Ok(())
+}
+
+/// It says more than all that is between it and kubectl can hold.
+fn run_feeds_a_program_and_shows_all_that_it_says(rig: &mut Rig) -> anyhow::Result<()> {
+    let pod = ["run", "once", "--rm", "-i", "--quiet", "--restart=Never", "--image=busybox"];
+    let program =
+        ["--image-pull-policy=IfNotPresent", "--", "sh", "-c", "read it; seq 1 200000; echo $it"];
+    let mut run = rig.kubectl.command(&[&pod[..], &program].concat());
+    let mut run = run.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    run.stdin.take().context("no input")?.write_all(b"done\n")?;
+    let end = run.wait_with_output()?;
+    let numbers: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
+    let said = String::from_utf8(end.stdout)?;
+    // kubectl may add that the pod is gone.
+    ensure!(end.status.success() && said.starts_with(&(numbers + "done\n")), "{}", said.len());
     Ok(())
 }
 
@@ -329,9 +347,13 @@ fn an_end_without_a_node_program_is_reported_exactly(rig: &mut Rig) -> anyhow::R
 
 #[test]
 fn what_is_killed_comes_back_and_the_rest_stays() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 7] = [
+    let scenarios: [Scenario; 8] = [
         ("pods of every kind come to run", pods_of_every_kind_come_to_run),
         ("exec gives a terminal", exec_gives_a_terminal),
+        (
+            "run feeds a program and shows all that it says",
+            run_feeds_a_program_and_shows_all_that_it_says,
+        ),
         (
             "a killed container is started again, alone and without a registry",
             a_killed_container_is_started_again_alone_and_without_a_registry,

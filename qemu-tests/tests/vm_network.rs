@@ -447,6 +447,28 @@ fn services_work_from_pod_and_node(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn requests_to_the_api_are_passed_on_to_pods_and_to_no_loopback(
+    rig: &mut Rig,
+) -> anyhow::Result<()> {
+    let get = |path: &str| {
+        let path = format!("/api/v1/namespaces/default/{path}/proxy/");
+        rig.kubectl.run(&["get", "--raw", &path])
+    };
+    for (path, expected) in [
+        ("pods/server:8080", "from the server\n"),
+        ("services/server:web", "from the server\n"),
+        ("pods/host:8081", "from the host\n"),
+    ] {
+        let page = get(path)?;
+        ensure!(page == expected, "{path}: {page:?}");
+    }
+    // It leaves the shell by itself.
+    host(rig, "httpd -p 127.0.0.1:8082 -h /www")?;
+    ensure!(host(rig, "wget -q -O - http://127.0.0.1:8082/")? == "from the host\n");
+    ensure!(get("pods/host:8082").is_err(), "the loopback of the machine is reached");
+    Ok(())
+}
+
 fn a_pod_reaches_its_own_service(rig: &mut Rig) -> anyhow::Result<()> {
     // Its short name is in its own hosts file, with its own address.
     let url = "http://server.default.svc.cluster.local/";
@@ -546,7 +568,7 @@ fn links_go_with_their_pods(rig: &mut Rig) -> anyhow::Result<()> {
 
 #[test]
 fn pods_have_their_files_and_their_network() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 19] = [
+    let scenarios: [Scenario; 20] = [
         ("pods come to run", pods_come_to_run),
         ("every volume holds what it should", every_volume_holds_what_it_should),
         ("each mount is of its kind", each_mount_is_of_its_kind),
@@ -569,6 +591,10 @@ fn pods_have_their_files_and_their_network() -> anyhow::Result<()> {
             pod_and_node_reach_each_other_without_translation,
         ),
         ("services work from pod and node", services_work_from_pod_and_node),
+        (
+            "requests to the API are passed on to pods and to no loopback",
+            requests_to_the_api_are_passed_on_to_pods_and_to_no_loopback,
+        ),
         ("a pod reaches its own service", a_pod_reaches_its_own_service),
         (
             "a service without endpoints refuses at once",

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use podium_init::os_image::{HEAD_BYTES, signed_line};
 use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::boot::Firmware;
+use podium_qemu_tests::disk::partition;
 use podium_qemu_tests::node_api::{Answer, Https};
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, blank, image};
 use ring::digest::{SHA256, digest};
@@ -18,7 +19,6 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 
 /// Of real machines; an emulated one has as much more as everything else there.
 const LIMIT: Duration = Duration::from_secs(5);
-const SECTOR: usize = 512;
 
 /// The only one whose signatures count.
 fn key() -> Ed25519KeyPair {
@@ -84,17 +84,11 @@ fn refused_by(answer: &Answer) -> anyhow::Result<Vec<String>> {
     Ok(causes.iter().filter_map(|it| it["reason"].as_str().map(str::to_owned)).collect())
 }
 
-/// The first partition, byte for byte: its place is in the first entry of the table (UEFI specification, 5.3.3).
+/// The first partition, byte for byte.
 fn boot_partition(disk: &Path) -> anyhow::Result<Vec<u8>> {
-    let file = File::open(disk)?;
-    let mut entry = [0; 128];
-    file.read_exact_at(&mut entry, 2 * SECTOR as u64)?;
-    let sector = |at: usize| -> anyhow::Result<usize> {
-        Ok(u64::from_le_bytes(entry[at..at + 8].try_into()?).try_into()?)
-    };
-    let (first, last) = (sector(32)?, sector(40)?);
-    let mut bytes = vec![0; (last + 1 - first) * SECTOR];
-    file.read_exact_at(&mut bytes, (first * SECTOR) as u64)?;
+    let place = partition(disk, 1)?;
+    let mut bytes = vec![0; usize::try_from(place.end - place.start)?];
+    File::open(disk)?.read_exact_at(&mut bytes, place.start)?;
     Ok(bytes)
 }
 

@@ -3,50 +3,25 @@
 //! Other versions are derived from the image under test, and put into the other slot while the machine is off, in the way in which its node
 //! puts them there.
 
-use std::io::Write as _;
-
-use anyhow::{Context as _, ensure};
-use podium_image::derive::{Change, Damage, derive};
-use podium_image::disk::ESP_START;
-use podium_init::os_image::OsVersion;
-use podium_init::slots::{Partition, Rename, Tries};
+use anyhow::ensure;
+use podium_image::derive::{Change, Damage};
+use podium_init::slots::Tries;
 use podium_qemu_tests::boot::{Firmware, OsImage};
 use podium_qemu_tests::scenario::{
     BOOT_LIMIT, PATIENCE, Rig, Scenario, blank, image, wait_console,
 };
+use podium_qemu_tests::versions::Original;
 use podium_qemu_tests::{Cluster, ClusterOptions};
 
-const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
-/// Counting to three takes an emulated machine minutes. That it is done is shown in `podium_init::slots`.
+/// Counting to three takes an emulated machine minutes. That it is done is shown in `podium_init::slots`, and by `make campaign ONLY=faults`.
 const ONE_TRY: Tries = Tries { left: 1, done: 0 };
 
 fn options(name: &str) -> anyhow::Result<ClusterOptions> {
     Ok(ClusterOptions { firmware: Firmware::Uefi, registry: false, ..blank(name)? })
 }
 
-/// The version under test, and the next one.
-fn versions() -> anyhow::Result<(OsVersion, OsVersion)> {
-    let this = OsImage::open(&image()?)?.version()?;
-    Ok((this, OsVersion { minor: this.minor + 1, ..this }))
-}
-
-fn derived(change: &Change) -> anyhow::Result<Vec<u8>> {
-    let uki = std::fs::read(OsImage::open(&image()?)?.uki())?;
-    derive(&uki, &std::fs::read(STUB).context(STUB)?, change)
-}
-
-/// Has the machine, which is off, try an image when it is switched on.
-fn put(
-    cluster: &mut Cluster,
-    version: OsVersion,
-    image: &[u8],
-    tries: Tries,
-) -> anyhow::Result<()> {
-    let mut file = tempfile::tempfile()?;
-    file.write_all(image)?;
-    let mut partition = Partition::open_inside(&cluster.machine(0).disk(), ESP_START)?;
-    partition.stage(version, &file)?;
-    Ok(partition.rename(&[Rename { version, tries: Some(tries) }])?)
+fn original() -> anyhow::Result<Original> {
+    Original::read(&OsImage::open(&image()?)?)
 }
 
 /// A machine with a good version, on which a bad one is tried first. `cut`: how much of it gets to the disk.
@@ -56,13 +31,13 @@ fn falls_back(
     cut: fn(usize) -> usize,
     why: &str,
 ) -> anyhow::Result<()> {
-    let (good, bad) = versions()?;
-    let mut image = derived(&Change { version: bad, ..change })?;
+    let original = original()?;
+    let (good, bad) = (original.version, original.next());
+    let mut image = original.derive(change)?;
     image.truncate(cut(image.len()));
     let mut cluster = Cluster::prepare(&options(name)?)?;
-    put(&mut cluster, bad, &image, ONE_TRY)?;
-    let mut partition = Partition::open_inside(&cluster.machine(0).disk(), ESP_START)?;
-    partition.rename(&[Rename { version: good, tries: None }])?;
+    cluster.machine(0).put(bad, &image, ONE_TRY)?;
+    cluster.machine(0).bless(good)?;
     cluster.power_on()?;
     wait_console(&mut cluster, &format!("{good} is blessed; {bad} does not run: {why}"))?;
     cluster.wait_ready(BOOT_LIMIT, |_| {})
@@ -91,7 +66,7 @@ fn an_image_that_is_cut_off_is_passed_by() -> anyhow::Result<()> {
 }
 
 fn the_first_version_is_blessed_when_it_has_served(rig: &mut Rig) -> anyhow::Result<()> {
-    let (first, _) = versions()?;
+    let first = original()?.version;
     wait_console(&mut rig.cluster, &format!("{first} is on trial"))?;
     wait_console(&mut rig.cluster, &format!("version {first} is blessed"))?;
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-first}}")?;
@@ -99,10 +74,11 @@ fn the_first_version_is_blessed_when_it_has_served(rig: &mut Rig) -> anyhow::Res
 }
 
 fn the_next_version_keeps_what_the_first_has_written(rig: &mut Rig) -> anyhow::Result<()> {
-    let (first, next) = versions()?;
+    let original = original()?;
+    let (first, next) = (original.version, original.next());
     ensure!(rig.cluster.machine(0).shut_down(PATIENCE)?, "the power button does nothing");
-    let image = derived(&Change { version: next, ..Change::default() })?;
-    put(&mut rig.cluster, next, &image, Tries::NEW)?;
+    let image = original.derive(Change::default())?;
+    rig.cluster.machine(0).put(next, &image, Tries::NEW)?;
     rig.cluster.power_on()?;
     wait_console(&mut rig.cluster, &format!("{next} is on trial; {first} rests"))?;
     wait_console(&mut rig.cluster, &format!("version {next} is blessed"))?;
@@ -113,7 +89,8 @@ fn the_next_version_keeps_what_the_first_has_written(rig: &mut Rig) -> anyhow::R
 }
 
 fn and_so_does_the_first_when_the_cluster_goes_back(rig: &mut Rig) -> anyhow::Result<()> {
-    let (first, next) = versions()?;
+    let original = original()?;
+    let (first, next) = (original.version, original.next());
     let digest = OsImage::open(&image()?)?.digest()?;
     rig.apply(&format!(
         "{{apiVersion: podium.dev/v1, kind: ClusterUpgrade, metadata: {{name: cluster}}, \

@@ -58,12 +58,12 @@ const fn wanted(name: &'static str, when: When, reason: &'static str) -> Wanted 
 
 /// The whole list.
 pub const WANTED: &[Wanted] = &[
-    // What resets a machine that hangs, and keeps its last words.
+    // What resets a machine that hangs, and then what keeps its last words: firmware may hang, too.
     wanted("i6300esb", When::Guard, "watchdog of QEMU"),
     wanted("wdat_wdt", When::Guard, "watchdog of servers, as ACPI describes it"),
     wanted(
         "efi-pstore",
-        When::Guard,
+        When::Early,
         "what the kernel said before a panic, in the firmware's memory",
     ),
     wanted("softdog", When::SoftGuard, "watchdog of machines without one"),

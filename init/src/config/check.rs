@@ -10,7 +10,7 @@ use super::document::{self, Document};
 use super::outline::Outline;
 use super::{
     API_VERSION, Cidr, Cluster, Credential, KIND, Machine, MachineConfig, Manifests, Mirror,
-    Network, Overlay, PEER_PORT, Problem, Registry, TOKEN_MIN_BYTES, Timings, Token,
+    Network, Overlay, PEER_PORT, PodSecurity, Problem, Registry, TOKEN_MIN_BYTES, Timings, Token,
     UPGRADE_KEY_BYTES,
 };
 
@@ -36,6 +36,13 @@ const VOTERS_MAX: u32 = 7;
 const PEERS_MAX: usize = 32;
 /// Slower than this is a typing error rather than an emulator.
 const TIMING_FACTOR_MAX: u32 = 100;
+
+/// OpenID Connect Discovery, 4: a URL by https with a host, without query and fragment.
+fn is_issuer(text: &str) -> bool {
+    let rest = text.strip_prefix("https://").unwrap_or_default();
+    let is_plain = |c: char| c.is_ascii_graphic() && !"?#\"\\<>".contains(c);
+    !rest.is_empty() && !rest.starts_with('/') && rest.chars().all(is_plain)
+}
 
 /// Collects problems while the values are read; a value that is wrong is replaced by something harmless.
 struct Checker<'a> {
@@ -133,6 +140,11 @@ impl Checker<'_> {
             self.problem("cluster.voters", reason);
         }
         let upgrade_keys = self.upgrade_keys(&cluster.upgrade_keys);
+        let pod_security = self.pod_security(cluster.pod_security.as_deref());
+        if let Some(issuer) = cluster.issuer.as_ref().filter(|issuer| !is_issuer(issuer)) {
+            let reason = format!("must be https://HOST, a path may follow, found {issuer:?}");
+            self.problem("cluster.issuer", reason);
+        }
         let name = cluster.name;
         Cluster {
             name,
@@ -147,6 +159,21 @@ impl Checker<'_> {
             store_mib,
             voters: cluster.voters,
             upgrade_keys,
+            pod_security,
+            issuer: cluster.issuer,
+        }
+    }
+
+    fn pod_security(&mut self, text: Option<&str>) -> Option<PodSecurity> {
+        match text? {
+            "privileged" => Some(PodSecurity::Privileged),
+            "baseline" => Some(PodSecurity::Baseline),
+            "restricted" => Some(PodSecurity::Restricted),
+            other => {
+                let reason = format!("must be privileged, baseline or restricted, found {other:?}");
+                self.problem("cluster.podSecurity", reason);
+                None
+            }
         }
     }
 

@@ -66,6 +66,12 @@ pub struct Cluster {
     /// base64 of Ed25519 public keys, 32 bytes each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upgrade_keys: Vec<String>,
+    /// `privileged` (if left out), `baseline` or `restricted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_security: Option<String>,
+    /// `https://kubernetes.default.svc.cluster.local` if left out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
 }
 
 impl std::fmt::Debug for Cluster {

@@ -195,6 +195,21 @@ fn the_most_voters_are_an_odd_number_or_left_to_the_cluster() {
 }
 
 #[test]
+fn issuer_of_tokens_is_a_url_or_the_usual_one() {
+    let with = |issuer: &str| format!("  expect: 1\n  issuer: {issuer}\n");
+    let issuer = |yaml: &str| decode(yaml).expect("a good document").cluster.issuer;
+    let named = GOOD.replace("  expect: 1\n", &with("https://tokens.example.com/demo"));
+    assert_eq!(issuer(GOOD), None);
+    assert_eq!(issuer(&named).as_deref(), Some("https://tokens.example.com/demo"));
+    for wrong in ["http://a.example", "https://", "https:///a", "https://a.example/?b"] {
+        let problem = format!(
+            "cluster.issuer (line 8): must be https://HOST, a path may follow, found {wrong:?}"
+        );
+        assert_eq!(replaced("  expect: 1\n", &with(wrong)), [problem]);
+    }
+}
+
+#[test]
 fn whoever_signs_images_is_named_by_a_whole_key() {
     let key = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     let with = |keys: &str| {
@@ -207,6 +222,24 @@ fn whoever_signs_images_is_named_by_a_whole_key() {
     assert_eq!(
         problems(&with(&format!("{key}, AAEC"))),
         ["cluster.upgradeKeys[1] (line 8): is not 32 bytes in base64"]
+    );
+}
+
+#[test]
+fn only_a_config_that_older_programs_refuse_is_of_a_higher_level() {
+    let with = |level: &str| {
+        decode(&GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  podSecurity: {level}\n")))
+            .expect("a good document")
+    };
+    assert_eq!(decode(GOOD).expect("a good document").level(), 1);
+    assert_eq!(with("privileged").level(), LEVEL, "the field alone is refused");
+    let strict = with("baseline");
+    assert_eq!((strict.cluster.pod_security, strict.level()), (Some(PodSecurity::Baseline), LEVEL));
+    assert_eq!(
+        replaced("  expect: 1\n", "  expect: 1\n  podSecurity: strict\n"),
+        [
+            "cluster.podSecurity (line 8): must be privileged, baseline or restricted, found \"strict\""
+        ]
     );
 }
 

@@ -23,7 +23,7 @@ pub(crate) enum ModuleList {
     Late,
     /// Before an EFI system partition is mounted.
     Esp,
-    /// Before all others: what resets a machine that hangs, and keeps what it said.
+    /// Before all others: what resets a machine that hangs.
     Guard,
     /// If the machine has no watchdog of its own.
     SoftGuard,

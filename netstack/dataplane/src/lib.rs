@@ -47,7 +47,7 @@ pub struct DataplaneConfig {
     pub node_pods: Cidr,
     /// All pod addresses of the cluster.
     pub cluster_pods: Cidr,
-    /// All service addresses of the cluster.
+    /// The cluster's own range of service addresses. Others may come: [`Dataplane::apply_ranges`].
     pub services: Cidr,
     /// The cluster's DNS address: every node answers it itself.
     pub dns: Ipv4Addr,
@@ -84,6 +84,8 @@ pub struct Dataplane {
     config: DataplaneConfig,
     netlink: Netlink,
     table: Table,
+    /// Ranges of service addresses beside the config's.
+    ranges: BTreeSet<Cidr>,
     programmed: ServiceTable,
     /// Flows may still go to former endpoints. An earlier node may have left some.
     flows_due: bool,
@@ -99,12 +101,13 @@ impl Dataplane {
     /// # Errors
     /// The kernel lacks a module, or refuses.
     pub fn open(config: DataplaneConfig) -> Result<Self, DataplaneError> {
-        let ranges = table::Ranges::new(&config)?;
         let mut netlink = Netlink::open()?;
         pods::ensure_node_link(&mut netlink, &config)?;
-        let table = Table::open(ranges)?;
+        let ranges = pods::routed_services(&mut netlink, &config)?;
+        let table = Table::open(&table::Ranges::new(&config, &ranges)?)?;
         let programmed = table.read_back()?;
-        Ok(Self { config, netlink, table, programmed, flows_due: true, pods: BTreeMap::new() })
+        let pods = BTreeMap::new();
+        Ok(Self { config, netlink, table, ranges, programmed, flows_due: true, pods })
     }
 
     /// What the kernel does with services now.
@@ -137,6 +140,20 @@ impl Dataplane {
             self.flows_due = false;
         }
         Ok(changes.len())
+    }
+
+    /// Says in which ranges, beside the config's, service addresses are: who asks one there that has no endpoint is refused at once.
+    ///
+    /// # Errors
+    /// The kernel refuses; then the next call does all of it again.
+    pub fn apply_ranges(&mut self, desired: &BTreeSet<Cidr>) -> Result<(), DataplaneError> {
+        if self.ranges == *desired {
+            return Ok(());
+        }
+        pods::route_services(&mut self.netlink, &self.config, (&self.ranges, desired))?;
+        self.table.set_ranges(&table::Ranges::new(&self.config, desired)?)?;
+        self.ranges.clone_from(desired);
+        Ok(())
     }
 
     /// Says which addresses are nodes': pods reach those without masquerade.

@@ -3,6 +3,7 @@
 //! There is no bridge, so pods share no broadcast domain: a pod sees only packets that are routed to it. Its next hop for
 //! everything is the node's own pod address, which the kernel answers for on every link.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::BorrowedFd;
 
@@ -57,6 +58,36 @@ pub(crate) fn ensure_node_link(
     }
     for destination in [config.services, config.cluster_pods] {
         netlink.replace_route(&route(destination.network(), None, link, Some(own)))?;
+    }
+    Ok(())
+}
+
+/// The further ranges of services that an earlier node has routed.
+pub(crate) fn routed_services(
+    netlink: &mut Netlink,
+    config: &DataplaneConfig,
+) -> Result<BTreeSet<Cidr>, DataplaneError> {
+    let link = index_of(netlink, NODE_LINK)?;
+    let known = [config.services.network(), config.cluster_pods.network()];
+    let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
+    let ranges = routes.map(|route| route.destination);
+    let is_more = |range: &Cidr| range.address.is_ipv4() && !known.contains(range);
+    Ok(ranges.filter(|range| range.prefix_length < 32 && is_more(range)).collect())
+}
+
+/// Routes the node's own packets to further ranges of services as those to the config's, and no more those to ranges that have gone.
+pub(crate) fn route_services(
+    netlink: &mut Netlink,
+    config: &DataplaneConfig,
+    (before, after): (&BTreeSet<Cidr>, &BTreeSet<Cidr>),
+) -> Result<(), DataplaneError> {
+    let own = node_address(config)?;
+    let link = index_of(netlink, NODE_LINK)?;
+    for range in after {
+        netlink.replace_route(&route(range.network(), None, link, Some(own)))?;
+    }
+    for range in before.difference(after) {
+        netlink.delete_route(&route(range.network(), None, link, Some(own)))?;
     }
     Ok(())
 }

@@ -54,12 +54,12 @@ enum Hook {
 }
 
 /// The address ranges that the rules compare with.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Ranges {
     node: Ipv4Addr,
     node_pods: Range,
     cluster_pods: Range,
-    services: Range,
+    services: Vec<Range>,
     dns: Ipv4Addr,
 }
 
@@ -80,12 +80,17 @@ impl Range {
 }
 
 impl Ranges {
-    pub(crate) fn new(config: &DataplaneConfig) -> Result<Self, DataplaneError> {
+    /// Those of a config, with more ranges of service addresses than its own.
+    pub(crate) fn new(
+        config: &DataplaneConfig,
+        more: &BTreeSet<Cidr>,
+    ) -> Result<Self, DataplaneError> {
+        let services = [config.services].into_iter().chain(more.iter().copied());
         Ok(Self {
             node: pods::node_address(config)?,
             node_pods: Range::new(config.node_pods)?,
             cluster_pods: Range::new(config.cluster_pods)?,
-            services: Range::new(config.services)?,
+            services: services.map(Range::new).collect::<Result<_, _>>()?,
             dns: config.dns,
         })
     }
@@ -99,14 +104,19 @@ pub(crate) struct Table {
 
 impl Table {
     /// Makes the table, or brings the base rules of one that is there up to date, in one transaction.
-    pub(crate) fn open(ranges: Ranges) -> Result<Self, DataplaneError> {
+    pub(crate) fn open(ranges: &Ranges) -> Result<Self, DataplaneError> {
         let socket = NftSocket::open().map_err(failed("connect"))?;
-        socket.commit(base(&ranges)).map_err(failed("make the table"))?;
+        socket.commit(base(ranges)).map_err(failed("make the table"))?;
         let mut table = Self { socket, nodes: BTreeSet::new() };
         let nodes = table.elements(NODES)?;
         table.nodes =
             nodes.iter().filter_map(|element| address_of(element.key.as_slice())).collect();
         Ok(table)
+    }
+
+    /// Writes the base rules anew, for other ranges.
+    pub(crate) fn set_ranges(&self, ranges: &Ranges) -> Result<(), DataplaneError> {
+        self.socket.commit(base(ranges)).map_err(failed("change the ranges of services"))
     }
 
     /// The services that the kernel has now.
@@ -320,15 +330,17 @@ fn base(ranges: &Ranges) -> Batch {
     postrouting(&mut batch, ranges);
     for (name, hook) in [("forward", Hook::Forward), ("output-filter", Hook::Output)] {
         add_base_chain(&mut batch, name, "filter", hook, 0);
-        add_rule(&mut batch, name, |it| {
-            destination(it, ranges.services, true);
-            it.payload(Register(0), Header::Network, 16, 4).compare(
-                Register(0),
-                false,
-                &ranges.dns.octets(),
-            );
-            it.refuse();
-        });
+        for services in &ranges.services {
+            add_rule(&mut batch, name, |it| {
+                destination(it, *services, true);
+                it.payload(Register(0), Header::Network, 16, 4).compare(
+                    Register(0),
+                    false,
+                    &ranges.dns.octets(),
+                );
+                it.refuse();
+            });
+        }
         // Nobody else answers for a pod that is gone: its clients would wait for as long as TCP repeats itself.
         add_rule(&mut batch, name, |it| {
             gone_pod(it, ranges);

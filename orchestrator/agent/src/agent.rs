@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use crate::adopt::{self, Found};
 use crate::config::AgentConfig;
 use crate::evictions;
 use crate::host::{AgentEnv, Host};
+use crate::http::dial_error;
 use crate::interface::{Change, PodRef};
 use crate::logs::{self, LogError, LogOptions, LogStream};
 use crate::node::{self, Capacity, NodeFacts};
@@ -25,6 +27,7 @@ use crate::pods::Pods;
 use crate::ports;
 use crate::sandbox::describe;
 use crate::streams::{self, ExecOptions, ExecSession, StreamError};
+use crate::tokens;
 
 /// Why the agent cannot work on this node.
 #[derive(Debug, Error)]
@@ -79,6 +82,7 @@ impl Agent {
         let host = Arc::new(Host::new(config, env, capacity));
         let pods = Pods::start(Arc::clone(&host));
         tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         Ok(Self { host, pods, found: Arc::new(Mutex::new(Some(found))) })
     }
 
@@ -222,11 +226,27 @@ impl Agent {
         port: u16,
     ) -> Result<TcpStream, StreamError> {
         let runtime = self.pods.find(namespace, pod).ok_or(StreamError::NoPod)?;
-        // The shim itself says which process it is: one that is gone may have left its number to another.
-        let shim = runtime.shim().status().await;
-        let pid = shim.map_err(|_| StreamError::NoSandbox(pod.to_owned()))?.pid;
-        let path = PathBuf::from(format!("/proc/{pid}/ns/net"));
-        ports::connect(&path, port).await.map_err(|source| StreamError::Port { port, source })
+        let network = runtime.network().await?;
+        ports::connect(&network, port).await.map_err(|source| StreamError::Port { port, source })
+    }
+
+    /// Connects to a port at the pod's own address. Of a pod in the node's network that is the node's.
+    ///
+    /// # Errors
+    /// When the pod does not run, or nobody answers there.
+    pub async fn reach(
+        &self,
+        namespace: &str,
+        pod: &str,
+        port: u16,
+    ) -> Result<TcpStream, StreamError> {
+        let runtime = self.pods.find(namespace, pod).ok_or(StreamError::NoPod)?;
+        let network = runtime.network().await?;
+        let address = runtime.address().filter(|address| !address.is_loopback());
+        let address = address.ok_or_else(|| StreamError::NoAddress(pod.to_owned()))?;
+        let address = SocketAddr::new(address, port);
+        let connected = ports::connect_at(&network, address).await;
+        connected.map_err(|error| StreamError::Address(dial_error(address, &error)))
     }
 
     fn running(

@@ -372,7 +372,7 @@ fn oom_score_adj(class: QosClass, memory_request_bytes: u64, memory_bytes: u64) 
 
 #[cfg(test)]
 mod tests {
-    use super::{ContainerInputs, container_config, oom_score_adj, pod_config};
+    use super::{ContainerInputs, container_config, oom_score_adj, pod_config, volume_mount};
     use crate::config::AgentConfig;
     use crate::env::Environment;
     use crate::interface::PulledImage;
@@ -418,6 +418,21 @@ mod tests {
             volumes: &BTreeMap::from([("v".to_owned(), volume)]),
             memory_bytes: 1 << 30,
         })
+    }
+
+    #[test]
+    fn part_of_a_volume_is_named_by_variables() {
+        let mut environment = Environment::default();
+        environment.set("POD_NAME", "web-0".to_owned());
+        let volume = Published { path: PathBuf::from("/vol/v"), read_only: false };
+        let volumes = BTreeMap::from([("v".to_owned(), volume)]);
+        let part = |expression: &str| {
+            let mount = json!({"name": "v", "mountPath": "/data", "subPathExpr": expression});
+            let mount = serde_json::from_value(mount).expect("a mount");
+            volume_mount(&mount, &environment, &volumes).expect("a mount").sub_path
+        };
+        assert_eq!(part("$(POD_NAME)/logs"), "web-0/logs");
+        assert_eq!(part("$$(POD_NAME)"), "$(POD_NAME)");
     }
 
     #[test]

@@ -10,8 +10,11 @@ use tokio::sync::Semaphore;
 
 use crate::config::AgentConfig;
 use crate::fields::FieldFacts;
-use crate::interface::{EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink};
+use crate::interface::{
+    EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink, TokenSource,
+};
 use crate::node::Capacity;
+use crate::tokens::Tokens;
 use crate::volumes::Volumes;
 
 /// Everything outside the agent that it uses.
@@ -27,6 +30,8 @@ pub struct AgentEnv {
     pub network: Arc<dyn PodNetwork>,
     /// Images.
     pub images: Arc<dyn ImageStore>,
+    /// Tokens of the pods' ServiceAccounts.
+    pub tokens: Arc<dyn TokenSource>,
     /// Starts shims; [`crate::ProcessLauncher`] is the one that ships.
     pub launcher: Arc<dyn ShimLauncher>,
 }
@@ -37,6 +42,7 @@ pub(crate) struct Host {
     pub(crate) env: AgentEnv,
     pub(crate) capacity: Capacity,
     pub(crate) volumes: Volumes,
+    pub(crate) tokens: Arc<Tokens>,
     pub(crate) starts: Semaphore,
     pub(crate) pulls: Semaphore,
     pub(crate) evictions: Mutex<Evictions>,
@@ -45,10 +51,12 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn new(config: AgentConfig, env: AgentEnv, capacity: Capacity) -> Self {
+        let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
         Self {
             starts: Semaphore::new(config.starts_at_once.max(1)),
             pulls: Semaphore::new(config.pulls_at_once.max(1)),
-            volumes: Volumes::new(&env.objects),
+            volumes: Volumes::new(&env.objects, &tokens),
+            tokens,
             evictions: Mutex::default(),
             origin: Instant::now(),
             capacity,

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use podium_pod::Occurrence;
 use podium_types::k8s::api::core::v1::{ConfigMap, Pod, PodStatus, Secret};
@@ -212,6 +213,44 @@ pub trait ImageStore: Send + Sync + 'static {
 
     /// All images: references and digests as a node's status names them, and bytes.
     fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>>;
+}
+
+/// What a pod wants a token for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TokenWish {
+    /// The pod's ServiceAccount.
+    pub account: String,
+    /// Who is to take it; empty for the API.
+    pub audience: String,
+    /// How long it is to count.
+    pub seconds: i64,
+}
+
+/// A token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodToken {
+    /// As it is shown.
+    pub text: String,
+    /// How long it counts from now on, or is to be used.
+    pub life: Duration,
+}
+
+/// Why there is no token.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct TokenError(
+    /// For people.
+    pub String,
+);
+
+/// Where pods' tokens come from.
+pub trait TokenSource: Send + Sync + 'static {
+    /// A new token for a pod of this node. It ends with the pod.
+    fn fetch<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        wish: &'a TokenWish,
+    ) -> BoxFuture<'a, Result<PodToken, TokenError>>;
 }
 
 /// Why a shim could not be started.

@@ -47,6 +47,7 @@ mod shim;
 mod signals;
 mod streams;
 mod termination;
+mod tokens;
 mod volumes;
 
 pub use agent::{Agent, AgentError};
@@ -54,7 +55,8 @@ pub use config::{AgentConfig, Reserved};
 pub use host::AgentEnv;
 pub use interface::{
     BoxFuture, Change, EventSink, ImageError, ImageStore, LaunchError, NetworkError, ObjectReader,
-    PodNetwork, PodRef, PulledImage, ServiceAddress, ShimLauncher, SinkError, StatusSink,
+    PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress, ShimLauncher, SinkError, StatusSink,
+    TokenError, TokenSource, TokenWish,
 };
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};

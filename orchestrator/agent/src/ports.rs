@@ -1,4 +1,5 @@
-//! Connections to a pod's ports, as its own programs make them: from inside its network namespace, to its loopback address.
+//! Connections to a pod's ports, made from inside its network namespace: to its loopback address, as its own programs make them, or to
+//! the one that others know. From there nobody gets anywhere that the pod itself does not.
 
 use std::fs::File;
 use std::io;
@@ -23,6 +24,13 @@ pub(crate) async fn connect(namespace: &Path, port: u16) -> io::Result<TcpStream
     // Some programs take `localhost` for the address of IPv6 alone. Without one there, the first refusal is the one to tell.
     let Ok(v6) = v6 else { return Err(refused) };
     connect_to(v6, Ipv6Addr::LOCALHOST.into(), port).await.map_err(|_| refused)
+}
+
+/// Connects to a port at one address, from a network namespace that has it.
+pub(crate) async fn connect_at(namespace: &Path, address: SocketAddr) -> io::Result<TcpStream> {
+    let [v4, v6] = sockets(File::open(namespace)?).await?;
+    let socket = if address.is_ipv4() { v4 } else { v6 };
+    connect_to(socket?, address.ip(), address.port()).await
 }
 
 async fn connect_to(socket: TcpSocket, address: IpAddr, port: u16) -> io::Result<TcpStream> {
@@ -77,6 +85,17 @@ mod tests {
         connect(&elsewhere, port).await.expect_err("nobody listens there");
         drop(leave);
         thread.join().expect("no panic");
+    }
+
+    #[tokio::test]
+    async fn a_port_is_found_only_at_the_address_that_is_meant() {
+        let listener = TcpListener::bind("127.0.0.2:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound");
+        let here = Path::new("/proc/self/ns/net");
+        connect_at(here, address).await.expect("it listens there");
+        let elsewhere = SocketAddr::from(([127, 0, 0, 3], address.port()));
+        let error = connect_at(here, elsewhere).await.expect_err("refused");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]

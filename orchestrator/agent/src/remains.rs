@@ -40,6 +40,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
 /// Removes a pod's volumes, what its containers wrote, and its folder of this boot. Blocks.
 pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
     let folders = VolumeFolders::of(&host.config, uid);
+    host.tokens.forget(uid);
     host.volumes.take_down(&folders).map_err(|error| error.to_string())?;
     for folder in ["containers", "etc"] {
         remove(&folders.pod.join(folder))?;

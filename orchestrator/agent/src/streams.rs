@@ -76,6 +76,15 @@ pub enum StreamError {
         /// The cause.
         source: io::Error,
     },
+    /// The pod has no address yet.
+    #[error("pod {0} has no address")]
+    NoAddress(String),
+    /// Nobody answers at the pod's address; in the words that Kubernetes has for it.
+    #[error("{0}")]
+    Address(String),
+    /// The container does not wait for its client any more.
+    #[error("the container's output was not taken for too long")]
+    LetGo,
     /// The node lacks descriptors.
     #[error("cannot make a pipe")]
     Pipe(#[from] io::Error),
@@ -180,8 +189,16 @@ pub(crate) async fn attach(
     let attachment = shim.attach(id, stdio).await?;
     let resizer =
         options.tty.then(|| Resizer(Resize::Container { shim: shim.clone(), id: id.to_owned() }));
+    let (shim, id) = (shim.clone(), id.to_owned());
     let exit = Box::pin(async move {
         attachment.wait().await;
+        let status = shim.status().await;
+        let runs = |it: &protocol::ContainerStatus| {
+            it.id == id && matches!(it.state, protocol::ContainerState::Running { .. })
+        };
+        if status.is_ok_and(|status| status.containers.iter().any(runs)) {
+            return Err(StreamError::LetGo);
+        }
         Ok(ExecExit { code: 0 })
     });
     Ok(ExecSession { stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr, resizer, exit })

@@ -32,6 +32,7 @@ use crate::config::AgentConfig;
 use crate::fields::FieldFacts;
 use crate::interface::ObjectReader;
 use crate::removal::{self, RemovalError};
+use crate::tokens::Tokens;
 
 use driver::{Driver, Request};
 use local::LocalVolume;
@@ -100,13 +101,16 @@ pub(crate) struct Volumes {
 }
 
 impl Volumes {
-    pub(crate) fn new(objects: &Arc<dyn ObjectReader>) -> Self {
+    pub(crate) fn new(objects: &Arc<dyn ObjectReader>, tokens: &Arc<Tokens>) -> Self {
         let drivers: Vec<Box<dyn Driver>> = vec![
             Box::new(config_map::ConfigMapDriver { objects: Arc::clone(objects) }),
             Box::new(downward_api::DownwardApiDriver),
             Box::new(empty_dir::EmptyDirDriver),
             Box::new(host_path::HostPathDriver),
-            Box::new(projected::ProjectedDriver { objects: Arc::clone(objects) }),
+            Box::new(projected::ProjectedDriver {
+                objects: Arc::clone(objects),
+                tokens: Arc::clone(tokens),
+            }),
             Box::new(secret::SecretDriver { objects: Arc::clone(objects) }),
         ];
         Self { drivers }

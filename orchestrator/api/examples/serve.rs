@@ -13,11 +13,11 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::http::{Server, serve};
 use podium_api::pipeline::Config;
-use podium_api::seams::{SystemClock, SystemIds};
+use podium_api::seams::{Ids as _, SystemClock, SystemIds};
 use podium_api::streams::{Connection, ExecExit, ExecRequest, ExecSession, LogOptions, PodStreams};
-use podium_api::{Pipeline, Status, bootstrap};
+use podium_api::{Pipeline, Status, bootstrap, tokens};
 use podium_store::disk::os::OsDisk;
-use podium_store::{Alone, Member, MemberId, Store, StoreHandle, TokioRuntime};
+use podium_store::{Alone, Member, MemberId, Store, StoreHandle, TokioRuntime, TransactionId};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
@@ -25,10 +25,10 @@ use tokio_rustls::TlsAcceptor;
 
 #[path = "../tests/support/pki.rs"]
 #[allow(dead_code, unreachable_pub, reason = "tests use more of it")]
-mod pki;
+pub(crate) mod pki;
 
 /// Containers that are programs of this machine.
-struct LocalStreams;
+pub(crate) struct LocalStreams;
 
 impl PodStreams for LocalStreams {
     fn logs<'a>(
@@ -80,6 +80,10 @@ impl PodStreams for LocalStreams {
                 stream.map_err(|error| Status::bad_request(error.to_string()))?.into_split();
             Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
         })
+    }
+
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        self.connect(pod, port)
     }
 }
 
@@ -135,7 +139,10 @@ async fn main() {
         Arc::new(SystemIds),
         Config::default(),
     );
-    bootstrap::ensure(&pipeline, &[[127, 0, 0, 1].into()], port).await.expect("first objects");
+    bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], port).await.expect("first objects");
+    // Refused if it has begun before.
+    let keys = tokens::beginning(TransactionId(SystemIds.random())).expect("keys");
+    pipeline.store().submit(keys).await.expect("answered");
 
     let pki = pki::Pki::new();
     let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("the port is free");

@@ -3,14 +3,17 @@
 //!
 //! Validation by the rules of a kind comes between the two lists; it belongs to `podium-types`.
 
+mod certificates;
+mod escalation;
 mod event_times;
 mod limit_range;
 mod node_limits;
 mod node_restriction;
+pub mod pod_security;
 mod priority;
 mod service_account;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 use podium_store::View;
@@ -20,12 +23,15 @@ use serde_json::Value;
 use crate::auth::User;
 use crate::status::Status;
 
+pub use certificates::CertificateRequests;
+pub use escalation::NoEscalation;
 pub use event_times::EventTimes;
 pub use limit_range::LimitRanger;
 pub use node_limits::NodeLimits;
 pub use node_restriction::NodeRestriction;
+pub use pod_security::PodSecurity;
 pub use priority::Priority;
-pub use service_account::DefaultServiceAccount;
+pub use service_account::ServiceAccounts;
 
 /// What is being done to the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +65,25 @@ pub struct Review<'a> {
     pub now: Now,
     /// Whether nothing will be written: no side effects then.
     pub dry_run: bool,
+    /// What the client is to hear beside the answer.
+    pub warnings: &'a Warnings,
+}
+
+/// Sentences for a client. Those of a request that is refused are not sent.
+#[derive(Debug, Default)]
+pub struct Warnings(Mutex<Vec<String>>);
+
+impl Warnings {
+    /// Adds one.
+    pub fn say(&self, warning: String) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(warning);
+    }
+
+    /// Those that were said, in their order.
+    #[must_use]
+    pub fn take(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
 }
 
 impl Review<'_> {
@@ -101,18 +126,30 @@ pub struct Admission {
 
 impl Default for Admission {
     fn default() -> Self {
+        Self::new(pod_security::Level::default())
+    }
+}
+
+impl Admission {
+    /// The stages of a cluster in which pods have to keep to this level where their namespace says nothing.
+    #[must_use]
+    pub fn new(pods: pod_security::Level) -> Self {
         Self {
             mutating: vec![
-                Arc::new(DefaultServiceAccount),
+                Arc::new(ServiceAccounts),
                 Arc::new(Priority),
                 Arc::new(LimitRanger),
                 Arc::new(EventTimes),
+                Arc::new(CertificateRequests),
             ],
             validating: vec![
                 Arc::new(NodeRestriction),
                 Arc::new(NodeLimits::default()),
+                Arc::new(NoEscalation::default()),
                 Arc::new(Priority),
                 Arc::new(LimitRanger),
+                Arc::new(CertificateRequests),
+                Arc::new(PodSecurity::new(pods)),
             ],
         }
     }

@@ -1,12 +1,18 @@
 //! Who asks, and what they may.
 //!
-//! Users come from certificates ([`certificate`]), are nodes whose key was checked ([`User::node`]), or are parts of this
-//! program ([`User::system`]). The [`Authorizer`] is asked about every request, those of controllers too.
+//! Users come from certificates ([`certificate`]) and tokens ([`token`]), are nodes whose key was checked ([`User::node`]), or are parts
+//! of this program ([`User::system`]). People have a [`person`] on record beside their certificate. The [`Authorizer`] is asked about
+//! every request, those of controllers too; what it rests on is roles and their bindings ([`rbac`]).
 
 pub mod certificate;
+pub mod certificate_request;
 mod node;
+pub mod person;
+pub mod rbac;
 mod rules;
+pub mod token;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures::future::BoxFuture;
@@ -16,11 +22,14 @@ use serde::Serialize;
 
 pub use node::identity;
 pub use rules::ClusterRules;
+pub(crate) use rules::may_everything;
 
 /// Everybody who has proven who they are.
 pub const AUTHENTICATED: &str = "system:authenticated";
 /// Everybody else.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
+/// The name of everybody else.
+pub const ANONYMOUS: &str = "system:anonymous";
 /// May do everything.
 pub const MASTERS: &str = "system:masters";
 /// The nodes' certificates have this as organization.
@@ -42,6 +51,8 @@ pub struct User {
     /// Which of those who ever had the name; `None` if that was not proven. For a node, the fingerprint of the machine's key, see
     /// [`identity`].
     pub uid: Option<String>,
+    /// What else was proven, by names that whoever has proven it knows: the pod of a token.
+    pub extra: BTreeMap<String, Vec<String>>,
     /// Where a machine is that speaks for itself, on a connection by its own key. Nobody else has this.
     pub address: Option<IpAddr>,
 }
@@ -55,7 +66,13 @@ impl User {
     ) -> Self {
         let mut groups: Vec<String> = groups.into_iter().collect();
         groups.push(AUTHENTICATED.to_owned());
-        Self { name: name.into(), groups, uid: None, address: None }
+        Self::of(name, groups)
+    }
+
+    /// Somebody of this name, in just these groups.
+    #[must_use]
+    pub fn of(name: impl Into<String>, groups: Vec<String>) -> Self {
+        Self { name: name.into(), groups, uid: None, extra: BTreeMap::new(), address: None }
     }
 
     /// The node of this name, as its certificate would say. `address`: where its machine is, if it speaks for itself.
@@ -80,8 +97,7 @@ impl User {
     /// Somebody who has proven nothing.
     #[must_use]
     pub fn anonymous() -> Self {
-        let groups = vec![UNAUTHENTICATED.to_owned()];
-        Self { name: "system:anonymous".to_owned(), groups, uid: None, address: None }
+        Self::of(ANONYMOUS, vec![UNAUTHENTICATED.to_owned()])
     }
 
     /// Whether they are in a group.
@@ -94,6 +110,12 @@ impl User {
     #[must_use]
     pub fn as_node(&self) -> Option<&str> {
         self.name.strip_prefix(NODE_PREFIX).filter(|_| self.is_in(NODES) && !self.is_in(INTERNAL))
+    }
+
+    /// Whether this is the cluster itself: a part of this program, or a node.
+    #[must_use]
+    pub fn is_cluster(&self) -> bool {
+        self.is_in(INTERNAL) || self.as_node().is_some()
     }
 
     /// Whether they have proven nothing.
@@ -154,8 +176,8 @@ pub struct Rules {
     /// Whether there is more that they may do.
     pub incomplete: bool,
     /// Why it is incomplete.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub evaluation_error: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub evaluation_error: String,
 }
 
 /// Verbs that somebody may use on resources. `*` is all.
@@ -163,18 +185,21 @@ pub struct Rules {
 #[serde(rename_all = "camelCase")]
 pub struct ResourceRule {
     /// `create`
-    pub verbs: Vec<&'static str>,
+    pub verbs: Vec<String>,
     /// Of the resources.
-    pub api_groups: Vec<&'static str>,
+    pub api_groups: Vec<String>,
     /// By their plural names.
-    pub resources: Vec<&'static str>,
+    pub resources: Vec<String>,
+    /// Only on these objects; none: on all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub resource_names: Vec<String>,
 }
 
 /// Verbs that somebody may use on paths. `*` is all.
 #[derive(Debug, Clone, Serialize)]
 pub struct PathRule {
     /// `get`
-    pub verbs: Vec<&'static str>,
+    pub verbs: Vec<String>,
     /// `/api/*`
     #[serde(rename = "nonResourceURLs")]
     pub paths: Vec<String>,
@@ -186,9 +211,9 @@ pub trait Authorizer: Send + Sync {
     fn authorize<'a>(&'a self, request: Attributes<'a>, state: View) -> BoxFuture<'a, Decision>;
 
     /// Lists what somebody may do in a namespace. Who cannot tell says so.
-    fn rules(&self, user: &User, namespace: &str) -> Rules {
-        let _ = (user, namespace);
-        let evaluation_error = "the rules cannot be listed";
+    fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
+        let _ = (user, namespace, state);
+        let evaluation_error = "the rules cannot be listed".to_owned();
         Rules { incomplete: true, evaluation_error, ..Rules::default() }
     }
 }

@@ -1,20 +1,27 @@
-//! The objects that every cluster has before anybody asks: four namespaces, two priority classes, and the Service and
-//! EndpointSlice through which pods reach the API. Made through the pipeline like everything else; what is there already stays.
+//! The objects that every cluster has before anybody asks: four namespaces, two priority classes, the default roles with their
+//! bindings, the range of Services' addresses, and the Service through which pods reach the API, with its endpoints in both forms. Made
+//! through the pipeline like everything else; what is there already stays, and roles get what this version adds to them.
 
 use std::net::IpAddr;
 
 use podium_types::kind::resources;
+use podium_types::kinds::core::endpoints;
+use podium_types::kinds::networking::service_cidr;
 use podium_types::kinds::scheduling::priority_class::SYSTEM;
 use podium_types::{ObjectKey, namespace};
 use serde_json::{Value, json};
 
 use crate::auth::User;
+use crate::auth::rbac::defaults;
+use crate::calls;
 use crate::pipeline::{Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
 const SERVICE: &str = "kubernetes";
+/// A binding to another role has to go before there is the right one; what somebody else changes meanwhile is looked at once more.
+const ROLE_ROUNDS: usize = 3;
 
-/// Makes what is missing, and makes the EndpointSlice name exactly the given servers (its former ones are forgotten).
+/// Makes what is missing, and makes the endpoints name exactly the given servers (its former ones are forgotten).
 ///
 /// Call it when this member begins to lead, and when the addresses change. Doing it again changes nothing.
 ///
@@ -33,14 +40,39 @@ pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Resul
         });
         create(pipeline, &key, object).await?;
     }
+    ensure_roles(pipeline).await?;
+    let key = ObjectKey::new(resources::SERVICE_CIDRS, "", service_cidr::DEFAULT);
+    let range = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
+        "metadata": {"name": service_cidr::DEFAULT},
+        "spec": {"cidrs": [pipeline.config().service_cidr.to_string()]},
+    });
+    create(pipeline, &key, range).await?;
     let key = ObjectKey::new(resources::SERVICES, namespace::DEFAULT, SERVICE);
     create(pipeline, &key, service(pipeline, port)).await?;
     let key = ObjectKey::new(resources::ENDPOINT_SLICES, namespace::DEFAULT, SERVICE);
-    let slice = endpoint_slice(servers, port);
-    if !create(pipeline, &key, slice.clone()).await? {
-        let target = pipeline.target(&key)?;
-        let options = WriteOptions::default();
-        pipeline.update(&user(), &target, slice.into(), &options).await?;
+    put(pipeline, &key, endpoint_slice(servers, port)).await?;
+    let key = ObjectKey::new(resources::ENDPOINTS, namespace::DEFAULT, SERVICE);
+    put(pipeline, &key, endpoints::of_servers(SERVICE, labels(), servers, port)).await
+}
+
+/// Makes the default roles and bindings, or completes them.
+async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
+    for _ in 0..ROLE_ROUNDS {
+        let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
+        let steps = defaults::reconcile(&state);
+        if steps.is_empty() {
+            return Ok(());
+        }
+        for made in calls::make_all(pipeline, &user(), steps).await {
+            match made {
+                Ok(_) => {}
+                // Somebody else was faster.
+                Err(status)
+                    if ["AlreadyExists", "Conflict", "NotFound"].contains(&status.reason) => {}
+                Err(status) => return Err(status),
+            }
+        }
     }
     Ok(())
 }
@@ -57,6 +89,15 @@ async fn create(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<b
         Err(status) if status.reason == "AlreadyExists" => Ok(false),
         Err(status) => Err(status),
     }
+}
+
+/// Makes it, or makes what is there like it.
+async fn put(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
+    if !create(pipeline, key, object.clone()).await? {
+        let target = pipeline.target(key)?;
+        pipeline.update(&user(), &target, object.into(), &WriteOptions::default()).await?;
+    }
+    Ok(())
 }
 
 fn labels() -> Value {

@@ -1,4 +1,4 @@
-//! Steps, made as calls of the pipeline.
+//! Steps, made as calls of the pipeline; and tokens, which are no step, as nothing is written.
 
 use std::collections::BTreeMap;
 
@@ -107,6 +107,20 @@ pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, S
             Ok(last)
         }
     }
+}
+
+/// The answer to a TokenRequest for a ServiceAccount.
+///
+/// # Errors
+/// The pipeline's.
+pub async fn token(
+    pipeline: &Pipeline,
+    user: &User,
+    account: &ObjectKey,
+    request: Value,
+) -> Result<Value, Status> {
+    let target = target(pipeline, account, Some("token"))?;
+    Ok(pipeline.create(user, &target, request.into(), &WriteOptions::default()).await?.object)
 }
 
 fn target<'a>(

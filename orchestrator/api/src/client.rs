@@ -27,6 +27,13 @@ pub trait Client: Send + Sync {
 
     /// Makes one call and returns the revision by which it is done.
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>>;
+
+    /// The answer to a TokenRequest for this ServiceAccount.
+    fn token<'a>(
+        &'a self,
+        account: &'a ObjectKey,
+        request: Value,
+    ) -> BoxFuture<'a, Result<Value, Refusal>>;
 }
 
 /// Why the API did not do it: the part of a [`Status`] that a program or a log needs.
@@ -89,5 +96,15 @@ impl Client for Voter {
 
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
         Box::pin(async move { Ok(calls::make(&self.pipeline, &self.user, step).await?) })
+    }
+
+    fn token<'a>(
+        &'a self,
+        account: &'a ObjectKey,
+        request: Value,
+    ) -> BoxFuture<'a, Result<Value, Refusal>> {
+        Box::pin(
+            async move { Ok(calls::token(&self.pipeline, &self.user, account, request).await?) },
+        )
     }
 }

@@ -1,9 +1,10 @@
 //! The server: from HTTP requests to verbs, and from objects to what clients asked to see.
 //!
 //! ```text
-//!   listen ── TLS, who ──► Server::handle ── route ──┬─► resource ── may they? ── body ──► Pipeline
+//!   listen ── TLS, guest ► Server::handle ── route ──┬─► resource ── may they? ── body ──► Pipeline
 //!                                                    ├─► discovery, openapi, health
-//!                                                    ├─► logs, exec, port-forward ──► PodStreams
+//!                                                    ├─► logs, exec, port-forward, proxy ──► PodStreams
+//!                                                    ├─► a person's certificate ──► Certifier
 //!                                                    └─► a machine's log, report, image ──► MachineStreams
 //! ```
 //!
@@ -13,12 +14,17 @@
 mod activity;
 mod aside;
 mod body;
+mod certificates;
 mod clients;
+mod compress;
 mod discovery;
+mod dismissal;
 mod exec;
 #[doc(hidden)]
 pub mod fuzz;
+mod guest;
 mod health;
+mod impersonation;
 mod limits;
 mod listen;
 mod logs;
@@ -26,8 +32,10 @@ mod machine_streams;
 mod multiplex;
 mod negotiate;
 mod openapi;
+mod openid;
 mod pod_streams;
 mod port_forward;
+mod proxy;
 mod query;
 mod receive;
 mod recovery;
@@ -46,7 +54,9 @@ use http::{HeaderMap, Method, Request};
 use hyper::body::Incoming;
 use tokio::sync::watch;
 
-use crate::auth::{MASTERS, Subject, User};
+use crate::auth::person::{PEOPLE, is_on_record};
+use crate::auth::{Subject, User};
+use crate::certifier::Certifier;
 use crate::machines::MachineStreams;
 use crate::pipeline::Pipeline;
 use crate::registry::Resources;
@@ -71,6 +81,7 @@ pub struct Server {
     open_path: Option<OpenPath>,
     recovery: OnceLock<Arc<dyn Recovery>>,
     machines: OnceLock<Arc<dyn MachineStreams>>,
+    certifier: OnceLock<Arc<dyn Certifier>>,
     clients: Clients,
     /// Turns true when streams are to end.
     closing: watch::Sender<bool>,
@@ -129,8 +140,16 @@ impl Server {
     ) -> Arc<Self> {
         let clients = Clients::new(limits);
         let closing = watch::Sender::new(false);
-        let (recovery, machines) = (OnceLock::new(), OnceLock::new());
-        Arc::new(Self { pipeline, streams, open_path, recovery, machines, clients, closing })
+        Arc::new(Self {
+            pipeline,
+            streams,
+            open_path,
+            recovery: OnceLock::new(),
+            machines: OnceLock::new(),
+            certifier: OnceLock::new(),
+            clients,
+            closing,
+        })
     }
 
     /// Lets administrators do from now on what is left when nobody leads. Said once.
@@ -143,6 +162,12 @@ impl Server {
     pub fn ask_machines_by(&self, machines: Arc<dyn MachineStreams>) {
         // A second word would be no other.
         let _ = self.machines.set(machines);
+    }
+
+    /// Gives people certificates from now on. Said once.
+    pub fn certify_by(&self, certifier: Arc<dyn Certifier>) {
+        // A second word would be no other.
+        let _ = self.certifier.set(certifier);
     }
 
     /// The memory that requests of strangers have taken, all together.
@@ -158,7 +183,10 @@ impl Server {
 
     /// Answers one request of a user. Never fails: what goes wrong is an answer too.
     async fn handle(&self, request: Request<Incoming>, user: &User, memory: &Memory) -> Reply {
-        let user = match impersonated(request.headers(), user) {
+        if user.is_in(PEOPLE) && !is_on_record(user, &self.pipeline.store().local()) {
+            return reply::status(&Status::unauthorized());
+        }
+        let user = match impersonation::user_of(&self.pipeline, request.headers(), user).await {
             Ok(user) => user,
             Err(status) => return reply::status(&status),
         };
@@ -186,18 +214,36 @@ impl Server {
                 let request = Request::from_parts(parts.clone(), incoming);
                 self.handle_machine(&context, path, request).await
             }
-            Route::Resource(path) => self.handle_resource(&context, path, incoming).await,
-            other => self.handle_path(&context, other).await,
+            Route::Resource(path) if path.certifies() => {
+                self.certify(&context, path, incoming).await
+            }
+            Route::Resource(path) if path.is_proxy() => {
+                let request = Request::from_parts(parts.clone(), incoming);
+                self.handle_proxy(&context, path, request).await
+            }
+            Route::Resource(path) => {
+                let answer = self.handle_resource(&context, path, incoming).await;
+                let answer = answer.map(|reply| compress::fit(reply, &parts.headers, memory));
+                let watches = parts.method == Method::GET && context.query.flag("watch");
+                match watches && websocket::is_asked(&parts.headers) {
+                    true => answer.and_then(|reply| watching::by_socket(reply, parts.clone())),
+                    false => answer,
+                }
+            }
+            other => {
+                let answer = self.handle_path(&context, other).await;
+                answer.map(|reply| compress::fit(reply, &parts.headers, memory))
+            }
         };
-        answer.unwrap_or_else(|status| reply::status(&status))
+        answer.unwrap_or_else(|status| reply::refusal(&status, negotiate::encoding(&parts.headers)))
     }
 
     /// What is not a resource.
     async fn handle_path(&self, context: &Context<'_>, route: &Route) -> Result<Reply, Status> {
         let verb = match *context.method {
             Method::GET | Method::HEAD => "get",
-            Method::POST => "create",
-            Method::PUT => "update",
+            Method::POST => "post",
+            Method::PUT => "put",
             Method::PATCH => "patch",
             _ => "delete",
         };
@@ -211,7 +257,10 @@ impl Server {
                 discovery::answer(route, context)
             }
             Route::OpenApi => Ok(openapi::index(context.resources)),
+            Route::OlderOpenApi => openapi::older::document(context),
             Route::OpenApiDocument { group, version } => openapi::document(group, version, context),
+            Route::Issuer => Ok(openid::configuration(&self.pipeline)),
+            Route::TokenKeys => Ok(openid::keys(&self.pipeline)),
             Route::Version => Ok(reply::json(&version())),
             Route::Health(name) => Ok(health::answer(self, name, &context.query)),
             Route::NoResource => Err(Status::no_such_resource()),
@@ -223,28 +272,6 @@ impl Server {
             },
         }
     }
-}
-
-/// The user that an administrator wants to be taken for.
-fn impersonated(headers: &HeaderMap, user: &User) -> Result<User, Status> {
-    let text = |value: &http::HeaderValue| value.to_str().ok().map(str::to_owned);
-    let Some(name) = headers.get("impersonate-user").and_then(text) else {
-        return Ok(user.clone());
-    };
-    if user.is_anonymous() {
-        return Err(Status::unauthorized());
-    }
-    if !user.is_in(MASTERS) {
-        let users = podium_types::GroupResource::new("", "users");
-        let why = format!(
-            "User {:?} cannot impersonate resource \"users\" in API group \"\" at the cluster scope",
-            user.name
-        );
-        return Err(Status::forbidden(&users, &name, &why));
-    }
-    let groups = headers.get_all("impersonate-group").iter().filter_map(text);
-    let ours = |group: &String| group != crate::auth::INTERNAL;
-    Ok(User::authenticated(name, groups.filter(ours)))
 }
 
 fn answer_open(open: &OpenPath, context: &Context<'_>) -> Reply {

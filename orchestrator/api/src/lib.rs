@@ -18,6 +18,7 @@ pub mod auth;
 pub mod bootstrap;
 pub mod bugs;
 pub mod calls;
+pub mod certifier;
 pub mod client;
 pub mod http;
 pub mod machines;
@@ -28,6 +29,7 @@ pub mod seams;
 pub mod share;
 pub mod status;
 pub mod streams;
+pub mod tokens;
 
 pub use auth::User;
 pub use pipeline::{Pipeline, Target};

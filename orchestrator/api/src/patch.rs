@@ -1,7 +1,14 @@
-//! Patches: what shall be done to an object, in three languages.
+//! Patches: what shall be done to an object, in three languages; and server-side apply, which is one of its own ([`apply()`]).
 //!
-//! Pure: an object and a patch give an object. Whether the result makes sense is for the rules of the kind to say.
+//! Pure: an object and a patch give an object. Whether the result makes sense is for the rules of the kind to say. Who owns which
+//! fields of an object is told here too ([`Managers`]), as it decides what may be applied.
 
+mod apply;
+pub(crate) mod brief;
+mod compare;
+mod fields;
+mod managers;
+mod merge;
 mod strategic;
 
 use std::fmt;
@@ -9,7 +16,14 @@ use std::fmt;
 use podium_types::Kind;
 use serde_json::Value;
 
+pub use apply::{Conflict, Saying, apply, owner_of_new};
+pub use brief::managers_of;
+pub use fields::Fields;
+pub use managers::{Author, Managers};
 pub use strategic::apply as apply_strategic;
+
+pub(crate) use compare::differ;
+pub(crate) use merge::duplicate;
 
 /// A patch, by the language it is in.
 #[derive(Debug, Clone, PartialEq)]
@@ -59,6 +73,19 @@ impl Patch {
     /// [`PatchError::Malformed`].
     pub fn strategic(patch: Value) -> Result<Self, PatchError> {
         Ok(Self::Strategic(an_object(patch)?))
+    }
+
+    /// Whether it looks at `metadata.managedFields`, or may.
+    #[must_use]
+    pub fn names_managers(&self) -> bool {
+        const PLACE: &str = "/metadata/managedFields";
+        match self {
+            Self::Json(patch) => patch.0.iter().any(|operation| {
+                let path = operation.path().as_str();
+                path.starts_with(PLACE) || PLACE.starts_with(path)
+            }),
+            Self::Merge(patch) | Self::Strategic(patch) => patch.pointer(PLACE).is_some(),
+        }
     }
 
     /// What the patch makes of an object of a kind.

@@ -13,22 +13,27 @@
 //! No I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`Ids`] are handed in.
 
 mod allocation;
+mod apply;
 mod bind;
 mod charge;
+mod cluster_ips;
 mod continuation;
 mod create;
 pub(crate) mod decode;
 mod delete;
 mod evict;
 mod lease;
+mod managed;
 mod node_ports;
 mod options;
 mod read;
-mod review;
+pub(crate) mod review;
 mod room;
 mod scale;
 mod served;
+mod signers;
 mod splice;
+mod token;
 mod update;
 mod watch;
 mod write;
@@ -38,15 +43,18 @@ use std::sync::Arc;
 
 use futures::future::{Either, select};
 use podium_store::{Guard, Outcome, StoreHandle, Transaction, TransactionId, View};
+use podium_types::kind::resources;
 use podium_types::resource::{Action, Subresource};
 use podium_types::{GroupResource, Kind, Now, ObjectKey, Resource};
 
+use crate::admission::pod_security::Level;
 use crate::admission::{Admission, Review};
 use crate::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject, User};
 use crate::bugs::Bugs;
 use crate::registry::{Registry, Resources};
 use crate::seams::{Beats, Clock, Ids, Leaders};
 use crate::status::Status;
+use crate::tokens::{self, KeyRing};
 
 use charge::Turns;
 use room::Alarm;
@@ -54,12 +62,13 @@ use write::Write;
 
 pub(crate) use room::mebibytes;
 
-pub use allocation::{Cidr, CidrError, PodRange};
+pub use allocation::PodRange;
 pub use decode::Input;
 pub use delete::Deleted;
 pub use options::{
     DeleteOptions, FieldValidation, ListOptions, Match, ReadOptions, WatchOptions, WriteOptions,
 };
+pub use podium_types::cidr::{Cidr, CidrError};
 pub use read::Listing;
 pub use served::Served;
 pub use watch::{WatchEvent, WatchKind, Watcher};
@@ -70,7 +79,7 @@ const MOST_ATTEMPTS: usize = 64;
 /// What a cluster decides once.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where the addresses of Services come from.
+    /// Where the addresses of Services come from, beside what ServiceCIDRs add.
     pub service_cidr: Cidr,
     /// Addresses in it that no Service gets: that of the cluster's DNS.
     pub reserved: Vec<Ipv4Addr>,
@@ -78,6 +87,10 @@ pub struct Config {
     pub pods: Option<PodRange>,
     /// How many bytes users' objects may take in the store; a quarter more is left for what the cluster notes of them.
     pub store_bytes: u64,
+    /// What pods have to keep to where their namespace says nothing.
+    pub pod_security: Level,
+    /// Who issues tokens: a URL, at which others find the keys to check them.
+    pub issuer: String,
     /// None.
     pub bugs: Bugs,
 }
@@ -89,6 +102,8 @@ impl Default for Config {
             reserved: vec![Ipv4Addr::new(10, 96, 0, 10)],
             pods: None,
             store_bytes: room::DEFAULT_BYTES,
+            pod_security: Level::default(),
+            issuer: tokens::ISSUER.to_owned(),
             bugs: Bugs::NONE,
         }
     }
@@ -184,6 +199,7 @@ pub struct Pipeline {
     registry: Registry,
     turns: Turns,
     alarm: Alarm,
+    keys: KeyRing,
     config: Config,
 }
 
@@ -196,8 +212,8 @@ impl Pipeline {
         ids: Arc<dyn Ids>,
         config: Config,
     ) -> Self {
-        let authorizer = Arc::new(ClusterRules);
-        let admission = Admission::default();
+        let authorizer = Arc::new(ClusterRules::default());
+        let admission = Admission::new(config.pod_security);
         let registry = Registry::default();
         Self {
             store,
@@ -210,6 +226,7 @@ impl Pipeline {
             registry,
             turns: Turns::default(),
             alarm: Alarm::default(),
+            keys: KeyRing::default(),
             config,
         }
     }
@@ -385,10 +402,12 @@ impl Pipeline {
         target: &Target<'_>,
         fields: &str,
     ) -> Result<(), Status> {
+        // Whoever may look into a namespace may look at it.
+        let is_namespace = *target.resource.stored_as() == resources::NAMESPACES;
         let subject = Subject::Object {
             resource: &target.resource,
             subresource: target.part_name(),
-            namespace: target.namespace,
+            namespace: if is_namespace { target.name } else { target.namespace },
             name: target.name,
         };
         self.authorize_selection(Attributes { user, verb, subject, fields }).await

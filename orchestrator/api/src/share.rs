@@ -1,6 +1,6 @@
 //! The part of the state that a node without a replica follows: what it needs for its work, and no more.
 //!
-//! Services, EndpointSlices, Namespaces, Nodes and Machines, all of them; pods that are bound to the node; and the ConfigMaps
+//! Services and their ranges, EndpointSlices, Namespaces, Nodes and Machines, all of them; pods that are bound to the node; and the ConfigMaps
 //! and Secrets that those pods refer to, as long as they do. A voter keeps one [`Share`] per node that follows and says
 //! what it returns, piece by piece ([`Feed`]); the node keeps a [`podium_store::Mirror`].
 //!

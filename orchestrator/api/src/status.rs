@@ -3,6 +3,7 @@
 //! Clients act on code and reason, people read the message; both are part of the contract (apimachinery's
 //! `api/errors`). One type for all verbs, because that is what the wire has.
 
+use std::iter;
 use std::time::Duration;
 
 use podium_store::StoreError;
@@ -12,6 +13,7 @@ use podium_types::validation::{self, Cause};
 use podium_types::{GroupResource, Kind, OsRefusal};
 use serde_json::{Map, Value, json};
 
+use crate::patch::Conflict;
 use crate::pipeline::mebibytes;
 use crate::seams::Silence;
 
@@ -167,6 +169,12 @@ impl Status {
         Self::new(404, "NotFound", "the server could not find the requested resource")
     }
 
+    /// There is nothing at the end of a path; `message` says what there is.
+    #[must_use]
+    pub fn nothing_there(message: impl Into<String>) -> Self {
+        Self::new(404, "NotFound", message)
+    }
+
     /// The resource does not know the verb.
     #[must_use]
     pub fn method_not_allowed(resource: &GroupResource, verb: &str) -> Self {
@@ -222,6 +230,30 @@ impl Status {
     pub fn conflict(resource: &GroupResource, name: &str, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {why}");
         Self::new(409, "Conflict", message).about(resource, name)
+    }
+
+    /// Others own what somebody applies, and want it otherwise. Causes are in the order of the managers.
+    #[must_use]
+    pub fn apply_conflict(conflicts: &[Conflict]) -> Self {
+        let mut conflicts: Vec<&Conflict> = conflicts.iter().collect();
+        conflicts.sort_by_key(|conflict| &conflict.manager);
+        let message = match conflicts[..] {
+            [Conflict { manager, field }] => {
+                format!("Apply failed with 1 conflict: conflict with {manager}: {field}")
+            }
+            _ => {
+                let lines = conflicts.chunk_by(|a, b| a.manager == b.manager).flat_map(|of_one| {
+                    let first = format!("conflicts with {}:", of_one[0].manager);
+                    iter::once(first).chain(of_one.iter().map(|it| format!("- {}", it.field)))
+                });
+                let lines: Vec<String> = lines.collect();
+                format!("Apply failed with {} conflicts: {}", conflicts.len(), lines.join("\n"))
+            }
+        };
+        conflicts.into_iter().fold(Self::new(409, "Conflict", message), |status, it| {
+            let message = format!("conflict with {}", it.manager);
+            status.cause("FieldManagerConflict", message, &it.field)
+        })
     }
 
     /// The object was changed by somebody else.

@@ -51,6 +51,10 @@ pub trait PodStreams: Send + Sync {
         pod: &'a Value,
         port: u16,
     ) -> BoxFuture<'a, Result<Connection, Status>>;
+
+    /// Connects to a port at the pod's own address, as others in the cluster do. What listens at its loopback address alone is
+    /// not found, and nothing that is not the pod's, whatever its object says.
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>>;
 }
 
 /// A connection to a pod's port. Dropping both ends closes it.
@@ -78,6 +82,17 @@ pub struct LogOptions {
     pub timestamps: bool,
     /// End after this many bytes.
     pub limit_bytes: Option<u64>,
+    /// Only what was written to this output; nothing: both.
+    pub output: Option<LogOutput>,
+}
+
+/// Where a line of a log was written to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogOutput {
+    /// Standard output, or the terminal.
+    Stdout,
+    /// Standard error.
+    Stderr,
 }
 
 /// A program to run, and how it is connected.
@@ -165,6 +180,10 @@ impl PodStreams for NoPodStreams {
     }
 
     fn connect<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        Self::refuse()
+    }
+
+    fn reach<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         Self::refuse()
     }
 }

@@ -20,12 +20,24 @@ use serde_json::{Value, json};
 mod world;
 use world::{World, told};
 
+#[path = "pipeline/addresses.rs"]
+mod addresses;
 #[path = "pipeline/allocation.rs"]
 mod allocation;
+#[path = "pipeline/apply.rs"]
+mod apply;
+#[path = "pipeline/behaviours.rs"]
+mod behaviours;
+#[path = "pipeline/certificates.rs"]
+mod certificates;
 #[path = "pipeline/policy.rs"]
 mod policy;
+#[path = "pipeline/roles.rs"]
+mod roles;
 #[path = "pipeline/room.rs"]
 mod room;
+#[path = "pipeline/tokens.rs"]
+mod tokens;
 #[path = "pipeline/versions.rs"]
 mod versions;
 

@@ -10,6 +10,7 @@ use podium_api::Status;
 use podium_api::streams::{
     Connection, ExecExit, ExecRequest, ExecSession, LogOptions, NoPodStreams, PodStreams,
 };
+use podium_types::object;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_tungstenite::tungstenite::Message;
@@ -27,18 +28,32 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const TABLE: (&str, &str) =
     ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json");
 
+#[path = "server/access.rs"]
+mod access;
+#[path = "server/apply.rs"]
+mod apply;
 #[path = "server/clients.rs"]
 mod clients;
 #[path = "server/custom.rs"]
 mod custom;
+#[path = "server/encodings.rs"]
+mod encodings;
 #[path = "server/leaderless.rs"]
 mod leaderless;
+#[path = "server/lifecycle.rs"]
+mod lifecycle;
 #[path = "server/limits.rs"]
 mod limits;
 #[path = "server/machines.rs"]
 mod machines;
+#[path = "server/proxy.rs"]
+mod proxy;
+#[path = "server/secrecy.rs"]
+mod secrecy;
 #[path = "server/sockets.rs"]
 mod sockets;
+#[path = "server/tokens.rs"]
+mod tokens;
 
 async fn server() -> Running {
     Running::start(Arc::new(NoPodStreams)).await
@@ -73,10 +88,17 @@ async fn a_client_is_who_its_certificate_says() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anybody_may_ask_whether_it_lives() {
     let server = server().await;
-    for path in ["/livez", "/readyz", "/healthz", "/version", "/readyz/store"] {
+    for (path, code) in [
+        ("/livez", 200),
+        ("/readyz", 200),
+        ("/healthz", 200),
+        ("/version", 200),
+        ("/readyz/store", 401),
+    ] {
         let answer = server.send(None, request("GET", path, &[], "")).await.expect("an answer");
-        assert_eq!(answer.status(), 200, "{path}");
+        assert_eq!(answer.status(), code, "{path}");
     }
+    assert_eq!(server.get("/readyz/store", &[]).await.0, 200);
     let (code, _, text) = server.get("/readyz?verbose", &[]).await;
     assert_eq!((code, text.contains("[+]store ok")), (200, true));
     let (_, _, version) = server.get("/version", &[]).await;
@@ -116,7 +138,7 @@ async fn discovery_is_told_in_both_forms() {
     let groups = parsed(&text);
     assert_eq!(groups["kind"], "APIGroupDiscoveryList");
     assert_eq!(groups["items"][0]["metadata"]["name"], "apps");
-    let deployments = &groups["items"][0]["versions"][0]["resources"][0];
+    let deployments = &groups["items"][0]["versions"][0]["resources"][1];
     assert_eq!(deployments["responseKind"]["kind"], "Deployment");
     assert_eq!(deployments["subresources"][0]["responseKind"]["group"], "autoscaling");
     let (code, _, _) = server
@@ -169,9 +191,9 @@ async fn documents_let_kubectl_check_fields_on_the_server() {
     assert_eq!(patch["x-kubernetes-group-version-kind"]["kind"], "Deployment");
     let parameters = patch["parameters"].as_array().expect("parameters");
     assert!(parameters.iter().any(|parameter| parameter["name"] == "fieldValidation"));
-    assert!(
-        patch["requestBody"]["content"].get("application/strategic-merge-patch+json").is_none()
-    );
+    let languages = &patch["requestBody"]["content"];
+    assert!(languages.get("application/strategic-merge-patch+json").is_none());
+    assert!(languages.get("application/apply-patch+yaml").is_some());
     assert!(
         document["components"]["schemas"]["io.k8s.api.apps.v1.Deployment"]["properties"]["spec"]
             .is_object()
@@ -200,9 +222,6 @@ async fn bodies_and_answers_have_the_form_that_was_agreed() {
         "the body of the request was in an unknown format - accepted media types include: application/json, application/yaml, application/vnd.kubernetes.protobuf"
     );
     let one = format!("{CONFIG_MAPS}/c");
-    let apply = ("content-type", "application/apply-patch+yaml");
-    let (code, _, text) = server.call("PATCH", &one, &[apply], "{}").await;
-    assert_eq!((code, &parsed(&text)["reason"]), (415, &json!("UnsupportedMediaType")));
     let (code, headers, text) = server.get(&one, &[("accept", "application/yaml")]).await;
     assert_eq!((code, headers["content-type"].to_str().ok()), (200, Some("application/yaml")));
     let read: Value = serde_saphyr::from_str(&text).expect("YAML");
@@ -435,13 +454,21 @@ impl PodStreams for Scripted {
             Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
         })
     }
+
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        NoPodStreams.reach(pod, port)
+    }
 }
 
 async fn with_pod() -> Running {
     let server = Running::start(Arc::new(Scripted)).await;
+    create_pod(&server).await;
+    server
+}
+
+async fn create_pod(server: &Running) {
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
     server.create("/api/v1/namespaces/default/pods", &pod).await;
-    server
 }
 
 /// Runs a program and gives what came on each channel, and the code of the close.
@@ -568,6 +595,7 @@ async fn logs_are_asked_for_as_the_client_wants_them() {
         tail_lines: Some(3),
         timestamps: true,
         limit_bytes: Some(9),
+        output: None,
     };
     assert_eq!(text, format!("{wanted:?}\n"));
     let follow = server.admin(request("GET", &format!("{log}?follow=true"), &[], "")).await;

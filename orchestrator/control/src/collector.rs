@@ -201,7 +201,7 @@ fn waits_for_itself(world: &World, object: &Object) -> bool {
     seen.contains(object.uid())
 }
 
-fn remove_finalizer(object: &Object, finalizer: &str) -> Step {
+pub(crate) fn remove_finalizer(object: &Object, finalizer: &str) -> Step {
     let metadata = &object.metadata;
     let left = metadata.finalizers.iter().filter(|present| *present != finalizer);
     let left: Vec<&String> = left.collect();

@@ -6,12 +6,15 @@
 
 use podium_types::{Notice, Now, ObjectKey};
 
+use crate::certificate_collector::CertificateCollector;
 use crate::cluster_upgrade::UpgradeController;
 use crate::collector::Collector;
 use crate::deployment::DeploymentController;
 use crate::disruption::DisruptionController;
 use crate::endpoint_slice::EndpointSliceController;
+use crate::endpoints::{EndpointsController, MirrorController};
 use crate::event_collector::EventCollector;
+use crate::ip_address::AddressController;
 use crate::leader_lease::LeaderLease;
 use crate::namespace::NamespaceController;
 use crate::node_lease::NodeLease;
@@ -19,7 +22,9 @@ use crate::node_lifecycle::NodeLifecycle;
 use crate::plan::{Plan, Verb};
 use crate::pod_collector::PodCollector;
 use crate::replica_set::ReplicaSetController;
+use crate::role_aggregation::RoleAggregation;
 use crate::scheduler::Scheduler;
+use crate::service_cidr::RangeController;
 use crate::taint_eviction::TaintEviction;
 use crate::world::{Change, World};
 
@@ -91,11 +96,17 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(DeploymentController),
         Box::new(ReplicaSetController),
         Box::new(EndpointSliceController),
+        Box::new(EndpointsController),
+        Box::new(MirrorController),
+        Box::new(AddressController),
+        Box::new(RangeController),
         Box::new(DisruptionController),
         Box::new(UpgradeController { leader: settings.leader.clone() }),
+        Box::new(RoleAggregation),
         Box::new(NamespaceController { root_ca_pem: settings.root_ca_pem.clone() }),
         Box::new(Collector),
         Box::new(PodCollector { finished: settings.terminated_pods }),
         Box::new(EventCollector { ttl: settings.event_ttl }),
+        Box::new(CertificateCollector),
     ]
 }

@@ -67,11 +67,11 @@ impl Controller for EndpointSliceController {
     }
 }
 
-fn service_key(namespace: &str, name: &str) -> ObjectKey {
+pub(crate) fn service_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(Service::RESOURCE, namespace, name)
 }
 
-fn service_of(slice: &Object) -> Option<&str> {
+pub(crate) fn service_of(slice: &Object) -> Option<&str> {
     slice.metadata.labels.get(crate::world::SERVICE_NAME).map(String::as_str)
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn shape_key((family, ports): &Shape) -> ShapeKey {
 }
 
 /// `IPv4`, `IPv6`: what the Service asks for, or the family of its own address.
-fn families(service: &Service) -> Vec<String> {
+pub(crate) fn families(service: &Service) -> Vec<String> {
     let spec = service.spec.as_ref();
     let asked = spec.and_then(|spec| spec.ip_families.clone()).unwrap_or_default();
     if !asked.is_empty() {

@@ -20,6 +20,7 @@
 //! - A family of keys (see [`Controller::family`]) is never planned on a world that lacks one of the family's own writes.
 
 pub mod bugs;
+pub mod certificate_collector;
 pub mod cluster_upgrade;
 pub mod collector;
 pub mod controller;
@@ -27,8 +28,10 @@ pub mod deployment;
 pub mod disruption;
 pub mod driver;
 pub mod endpoint_slice;
+pub mod endpoints;
 pub mod event_collector;
 pub mod health;
+pub mod ip_address;
 pub mod leader_lease;
 pub mod namespace;
 pub mod node_lease;
@@ -38,8 +41,10 @@ pub mod plan;
 pub mod pod;
 pub mod pod_collector;
 pub mod replica_set;
+pub mod role_aggregation;
 pub mod scheduler;
 pub mod selector;
+pub mod service_cidr;
 pub mod taint_eviction;
 pub mod voters;
 pub mod withdrawal;

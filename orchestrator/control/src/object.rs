@@ -7,10 +7,13 @@
 use std::sync::Arc;
 
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
+use podium_types::k8s::api::certificates::v1::CertificateSigningRequest;
 use podium_types::k8s::api::coordination::v1::Lease;
-use podium_types::k8s::api::core::v1::{ConfigMap, Namespace, Node, Service};
+use podium_types::k8s::api::core::v1::{ConfigMap, Endpoints, Namespace, Node, Service};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::k8s::api::networking::v1::{IPAddress, ServiceCIDR};
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
+use podium_types::k8s::api::rbac::v1::ClusterRole;
 use podium_types::kind::resources;
 use podium_types::kinds;
 use podium_types::{
@@ -50,12 +53,17 @@ pub enum View {
     Pod(Arc<Pod>),
     Service(Arc<Service>),
     EndpointSlice(Arc<EndpointSlice>),
+    Endpoints(Arc<Endpoints>),
+    IPAddress(Arc<IPAddress>),
+    ServiceCIDR(Arc<ServiceCIDR>),
     Deployment(Arc<Deployment>),
     ReplicaSet(Arc<ReplicaSet>),
     ConfigMap(Arc<ConfigMap>),
     PodDisruptionBudget(Arc<PodDisruptionBudget>),
     Event(Arc<Event>),
     Lease(Arc<Lease>),
+    CertificateSigningRequest(Arc<CertificateSigningRequest>),
+    ClusterRole(Arc<ClusterRole>),
     Machine(Arc<Machine>),
     ClusterUpgrade(Arc<ClusterUpgrade>),
     /// Any other kind, and objects that do not have the shape of their kind.
@@ -102,18 +110,24 @@ typed! {
     Pod => resources::PODS,
     Service => resources::SERVICES,
     EndpointSlice => resources::ENDPOINT_SLICES,
+    Endpoints => resources::ENDPOINTS,
+    IPAddress => resources::IP_ADDRESSES,
+    ServiceCIDR => resources::SERVICE_CIDRS,
     Deployment => resources::DEPLOYMENTS,
     ReplicaSet => resources::REPLICA_SETS,
     ConfigMap => resources::CONFIG_MAPS,
     PodDisruptionBudget => resources::POD_DISRUPTION_BUDGETS,
     Event => resources::EVENTS,
     Lease => resources::LEASES,
+    CertificateSigningRequest => resources::CERTIFICATE_SIGNING_REQUESTS,
+    ClusterRole => resources::CLUSTER_ROLES,
     Machine => resources::MACHINES,
     ClusterUpgrade => resources::CLUSTER_UPGRADES,
 }
 
 whole! {
-    Namespace, Node, Service, EndpointSlice, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget, Lease, Machine, ClusterUpgrade,
+    Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
+    Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade,
 }
 
 fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {

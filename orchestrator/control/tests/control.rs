@@ -1,6 +1,7 @@
 //! Whole behaviours: all controllers and the driver, on the API as it ships over a store in memory.
 
 mod control {
+    mod addresses;
     mod collection;
     mod disruption;
     mod endpoints;
@@ -11,6 +12,7 @@ mod control {
     mod planted;
     mod random;
     mod replicas;
+    mod roles;
     mod rollout;
     mod scheduling;
     mod upgrade;

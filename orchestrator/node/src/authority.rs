@@ -1,10 +1,13 @@
 //! The cluster's certificate authority: made once, kept in the store outside the object API, used by voters only.
 //!
-//! Voters issue certificates from it: for their own API ([`server`]), and for nodes as clients ([`node`]). Both are renewed by
-//! themselves ([`renewal`]). Its dates, and the beginning of what it issues, bind nobody: a voter whose clock is wrong must
+//! Voters issue certificates from it: for their own API ([`server`]) and for nodes as clients ([`node`]), which are renewed by
+//! themselves ([`renewal`]); for people ([`person`]); and for whoever's request was approved ([`client`]). Its dates, and the beginning
+//! of what it issues, bind nobody: a voter whose clock is wrong must
 //! not make certificates that others refuse.
 
+mod client;
 mod node;
+mod person;
 pub(crate) mod renewal;
 mod server;
 
@@ -27,6 +30,7 @@ use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use time::{Date, Month, OffsetDateTime};
 
+pub(crate) use client::{CLIENT_LIFE, ClientWish};
 pub(crate) use node::LIFE as NODE_LIFE;
 pub(crate) use server::{ServerNames, Shown};
 

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use podium_agent::{Agent, AgentConfig, AgentEnv, ProcessLauncher};
 use podium_api::auth::certificate::AdminKey;
+use podium_api::certifier::Certifier;
 use podium_api::client::SharedClient;
 use podium_api::http::{OpenPath, Server, TlsParts, serve, tls_config};
 use podium_api::machines::MachineStreams;
@@ -54,9 +55,11 @@ use crate::references::Replica;
 use crate::register::Registration;
 use crate::services::{self, Catalogue, ThisNode};
 use crate::sessions::Sessions;
+use crate::signer::{self, Signer};
 use crate::sinks::{Events, Statuses};
 use crate::streams::local::Streams;
 use crate::streams::proxy::PodStreamProxy;
+use crate::tokens::PodTokens;
 use crate::withdrawal::Progress;
 use crate::worker::{self, NodeService};
 use crate::workload;
@@ -269,6 +272,12 @@ impl Parts {
             (Arc::clone(&self.dataplane), Arc::clone(&zone)),
             Arc::clone(&progress),
         ));
+        tokio::spawn(services::ranges::run(
+            Arc::clone(&handle),
+            Arc::clone(&self.dataplane),
+            self.ranges.services,
+        ));
+        let (works, overlay) = watch::channel(false);
         tokio::spawn(overlay::run(Following {
             store: Arc::clone(&handle),
             name: self.name.clone(),
@@ -279,10 +288,11 @@ impl Parts {
             },
             dataplane: Arc::clone(&self.dataplane),
             addresses: self.machine.addresses.clone(),
+            works,
         }));
         tokio::spawn(serve_names(self.ranges.dns, zone, self.machine.nameservers.clone()));
         // Nobody else sets it.
-        let _ = self.checkup.parts.set(self.to_look_at(&progress)?);
+        let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay)?);
         let board = self.start_heart(&registered, progress);
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
         let (copies, machine) = self.start_recorder(Arc::clone(&os));
@@ -352,6 +362,10 @@ impl Parts {
             manifests: self.config.cluster.manifests.clone(),
             pipeline: voter.pipeline.clone(),
             client: Arc::clone(&self.client),
+        }));
+        tokio::spawn(signer::run(Signer {
+            pipeline: voter.pipeline.clone(),
+            authority: Arc::clone(&voter.authority),
         }));
     }
 
@@ -437,6 +451,7 @@ impl Parts {
             events: Arc::new(Events::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
             network: Arc::new(network),
             images: Arc::new(LocalImages::new(images)),
+            tokens: Arc::new(PodTokens { client: Arc::clone(&self.client) }),
             launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
         };
         Agent::start(config, env).await.context("start the agent")
@@ -528,6 +543,7 @@ impl Parts {
             anew: voter.anew.clone(),
         }));
         server.ask_machines_by(self.machines(machine));
+        server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener = TcpListener::bind(address)
             .await

@@ -43,6 +43,8 @@ struct Signs {
     caught_up: bool,
     /// The kernel does what Services say.
     programmed: bool,
+    /// The kernel can lead packets to other nodes' pods.
+    overlay: bool,
     /// The API answers at this machine's address.
     api: bool,
     /// The cluster's names are answered.
@@ -58,6 +60,7 @@ fn judge(signs: &Signs) -> Health {
     let wanted = [
         (signs.caught_up, "it does not have the cluster's state"),
         (signs.programmed, "its data path is not programmed"),
+        (signs.overlay, "there is no way to other nodes' pods"),
         (signs.api, "the API does not answer"),
         (signs.names, "the cluster's names are not answered"),
         (signs.ready, "its Node is not Ready"),
@@ -92,6 +95,8 @@ pub(crate) struct Parts {
     pub(crate) client: SharedClient,
     /// How far its service table is.
     pub(crate) progress: Arc<Progress>,
+    /// Whether the kernel can lead packets to other nodes' pods.
+    pub(crate) overlay: watch::Receiver<bool>,
     /// The API, as clients use it.
     pub(crate) api: ApiDoor,
     /// Where the cluster's names are answered.
@@ -154,6 +159,7 @@ impl Parts {
         Signs {
             caught_up: view.is_some(),
             programmed: view.as_ref().is_some_and(|it| is_programmed(it, self.progress.own())),
+            overlay: *self.overlay.borrow(),
             api: matches!(api, Ok(Ok(true))),
             names: matches!(names, Ok(Ok(true))),
             ready: view.as_ref().is_some_and(|view| is_ready(view, &self.name)),
@@ -277,6 +283,7 @@ mod tests {
     const SERVING: Signs = Signs {
         caught_up: true,
         programmed: true,
+        overlay: true,
         api: true,
         names: true,
         ready: true,
@@ -293,6 +300,10 @@ mod tests {
             (
                 Signs { programmed: false, api: false, ..SERVING },
                 lacking("its data path is not programmed"),
+            ),
+            (
+                Signs { overlay: false, ready: false, ..SERVING },
+                lacking("there is no way to other nodes' pods"),
             ),
             (Signs { api: false, names: false, ..SERVING }, lacking("the API does not answer")),
             (

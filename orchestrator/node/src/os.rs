@@ -81,6 +81,8 @@ pub(crate) struct Parts {
     pub(crate) slots: watch::Receiver<SlotsStatus>,
     /// Whose signatures count: `cluster.upgradeKeys`.
     pub(crate) keys: Vec<[u8; 32]>,
+    /// The lowest level of programs that read this machine's config.
+    pub(crate) config: u32,
     /// On STATE: where the order is noted that was booted last.
     pub(crate) note: PathBuf,
 }
@@ -312,7 +314,7 @@ impl Os {
             running: self.parts.running,
             slots: self.parts.slots.borrow().clone(),
             keys: self.parts.keys.clone(),
-            config: podium_init::config::LEVEL,
+            config: self.parts.config,
             store: self.parts.sources.state.status().feature_level.0,
             drivers,
             slot_bytes: shelf.free_bytes,

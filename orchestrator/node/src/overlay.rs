@@ -110,6 +110,8 @@ pub(crate) struct Following {
     pub(crate) dataplane: SharedDataplane,
     /// The machine's own addresses, the one that others reach first.
     pub(crate) addresses: watch::Receiver<Vec<IpAddr>>,
+    /// Told whether this kernel has what it takes. That it refuses what a single machine says of itself is another matter.
+    pub(crate) works: watch::Sender<bool>,
 }
 
 /// Keeps the kernel's ways to other nodes as the store says; never returns.
@@ -141,7 +143,9 @@ pub(crate) async fn run(mut following: Following) -> ! {
         let (true, true, Some(own)) = (has_machines, has_nodes, own) else { continue };
         // What has come of both kinds is in the table.
         let revision = machines.progress().min(nodes.progress());
-        let found = program(&overlay, &following.dataplane, own, peers.table()).await;
+        let programmed = program(&overlay, &following.dataplane, own, peers.table()).await;
+        following.works.send_replace(programmed.is_ok());
+        let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
         refusals = if found.is_empty() { 0 } else { refusals + 1 };
         if found != complaint || refusals == QUIET_TRIES {
             match refusals {
@@ -217,13 +221,13 @@ async fn changed(links: &mut watch::Receiver<()>) {
     }
 }
 
-/// Brings the kernel to the table; what could not be done comes back as text, which is empty if all is well.
+/// Brings the kernel to the table; what it refused of that comes back as text, which is empty if all is well.
 async fn program(
     overlay: &Shared,
     dataplane: &SharedDataplane,
     own: IpAddr,
     table: Table,
-) -> String {
+) -> anyhow::Result<String> {
     let (overlay, dataplane) = (Arc::clone(overlay), Arc::clone(dataplane));
     let done = tokio::task::spawn_blocking(move || {
         let mut problems = table.ignored;
@@ -249,13 +253,9 @@ async fn program(
         let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
         dataplane.apply_nodes(&nodes)?;
         dataplane.apply_mtu(applied.mtu_bytes)?;
-        Ok::<_, anyhow::Error>(problems.join("; "))
+        Ok(problems.join("; "))
     });
-    match done.await {
-        Ok(Ok(problems)) => problems,
-        Ok(Err(error)) => format!("{error:#}"),
-        Err(error) => error.to_string(),
-    }
+    done.await?
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::overlay::Published;
 use crate::sinks;
+use crate::tokens;
 use podium_api::client::{Refusal, SharedClient};
 
 /// Facts change seldom (images, pressure); looking is cheap.
@@ -239,6 +240,7 @@ impl Registration {
                 "capacity": facts.capacity,
                 "allocatable": facts.allocatable,
                 "conditions": self.conditions(facts),
+                "declaredFeatures": [tokens::FEATURE],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": 6443}},
                 "images": images,
                 "nodeInfo": {

@@ -1,7 +1,10 @@
 //! Services and their endpoints, as the kernel and the name server of this node see them.
 //!
 //! Two views of one watch. [`Catalogue`] is pure: objects in, a [`ServiceTable`] and the names that changed out. The loop
-//! around it programs the kernel and the zone, and says up to which revision it has.
+//! around it programs the kernel and the zone, and says up to which revision it has. From which ranges the addresses are comes by
+//! itself ([`ranges`]): it matters to those only who ask an address that no service has.
+
+pub(crate) mod ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -419,6 +422,28 @@ mod tests {
 
     fn addresses(catalogue: &Catalogue) -> Vec<Ipv4Addr> {
         catalogue.table().values().flatten().map(|endpoint| endpoint.address).collect()
+    }
+
+    #[test]
+    fn all_slices_of_a_service_are_behind_it_whoever_wrote_them() {
+        let mut catalogue = Catalogue::new(here());
+        let ports = json!([{"name": "a", "port": 80, "protocol": "TCP"}, {"name": "b", "port": 81, "protocol": "TCP"}]);
+        let spec = json!({"clusterIP": "10.96.0.7", "ports": ports});
+        catalogue.service(id("web"), parse(json!({"metadata": {"name": "web"}, "spec": spec})));
+        for (name, address, port) in
+            [("s1", "10.0.0.1", "a"), ("s2", "10.0.0.2", "a"), ("s3", "10.0.0.1", "b")]
+        {
+            let slice = json!({"metadata": {"name": name, "labels": {SERVICE_LABEL: "web"}}, "addressType": "IPv4",
+                "endpoints": [{"addresses": [address]}], "ports": [{"name": port, "port": 8080, "protocol": "TCP"}]});
+            catalogue.slice(id(name), parse(slice));
+        }
+        catalogue.refresh(&id("web"));
+        let behind = |port: u16| {
+            let address = Ipv4Addr::new(10, 96, 0, 7);
+            let row = ServiceAddress { address, protocol: Protocol::Tcp, port };
+            catalogue.table()[&row].iter().map(|it| it.address.octets()[3]).collect::<Vec<_>>()
+        };
+        assert_eq!((behind(80), behind(81)), (vec![1, 2], vec![1]));
     }
 
     #[test]

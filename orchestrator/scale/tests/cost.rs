@@ -57,15 +57,18 @@ struct Counts {
 type Shared = Arc<Mutex<Counts>>;
 
 /// The API's rules. They are asked once for every call.
-struct CountingRules(Shared);
+struct CountingRules {
+    rules: ClusterRules,
+    counts: Shared,
+}
 
 impl Authorizer for CountingRules {
     fn authorize<'a>(&'a self, request: Attributes<'a>, state: View) -> BoxFuture<'a, Decision> {
         if let Subject::Object { resource, subresource, .. } = request.subject {
             let call = format!("{} {} {subresource}", request.verb, resource.names);
-            *self.0.lock().unwrap().calls.entry(call).or_default() += 1;
+            *self.counts.lock().unwrap().calls.entry(call).or_default() += 1;
         }
-        ClusterRules.authorize(request, state)
+        self.rules.authorize(request, state)
     }
 }
 
@@ -192,7 +195,10 @@ impl Cluster {
             timeless.clone(),
             Config::default(),
         )
-        .with_authorizer(Arc::new(CountingRules(Arc::clone(&counts))));
+        .with_authorizer(Arc::new(CountingRules {
+            rules: ClusterRules::default(),
+            counts: Arc::clone(&counts),
+        }));
         let leading = Leading {
             store,
             pipeline: pipeline.clone(),

@@ -48,8 +48,9 @@ macro_rules! kinds {
         travelling { $($travelling:ty;)* }
         $($group:ident $(with $shared:ident)? { $($constant:ident = $module:ident $(: $($schema:ty),+)?;)* })*
     ) => {
-        use k8s_openapi::api::{apps, authentication, authorization, autoscaling};
-        use k8s_openapi::api::{coordination, core, discovery, events, policy, scheduling};
+        use k8s_openapi::api::{apps, authentication, authorization, autoscaling, certificates};
+        use k8s_openapi::api::{coordination, core, discovery, events, networking, policy, rbac};
+        use k8s_openapi::api::scheduling;
         use k8s_openapi::apimachinery::pkg::apis::meta;
 
         /// Adds the schema of all of them.

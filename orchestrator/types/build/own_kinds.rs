@@ -26,6 +26,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("OsChannel", os_channel()),
         ("OsWindow", os_window()),
         ("OsFailure", os_failure()),
+        ("Person", person()),
     ];
     all.into_iter().map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema))
 }
@@ -68,6 +69,17 @@ fn list(items: &Value, description: &str) -> Value {
 /// One of the definitions here.
 fn own(name: &str, description: &str) -> Value {
     json!({"$ref": format!("#/$defs/dev.podium.v1.{name}"), "description": description})
+}
+
+fn person() -> Value {
+    object(
+        "Person is somebody who may speak to the API, with a certificate that counts as long as the Person is there. What they may do, bindings of roles say.",
+        &json!({
+            "apiVersion": text("The version of this representation: podium.dev/v1."),
+            "kind": text("The kind of this object: Person."),
+            "metadata": {"$ref": METADATA, "description": "Standard object metadata; the name is that of the user."},
+        }),
+    )
 }
 
 fn machine() -> Value {

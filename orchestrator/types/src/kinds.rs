@@ -7,6 +7,7 @@
 
 kinds! {
     travelling {
+        authentication::v1::TokenRequest;
         autoscaling::v1::Scale;
         core::v1::Binding;
         policy::v1::Eviction;
@@ -16,6 +17,7 @@ kinds! {
     }
     core {
         CONFIG_MAPS = config_map: core::v1::ConfigMap;
+        ENDPOINTS = endpoints: core::v1::Endpoints;
         EVENTS = event: core::v1::Event, events::v1::Event;
         LIMIT_RANGES = limit_range: core::v1::LimitRange;
         NAMESPACES = namespace: core::v1::Namespace;
@@ -28,8 +30,13 @@ kinds! {
         SERVICES = service: core::v1::Service;
     }
     apps {
+        CONTROLLER_REVISIONS = controller_revision: apps::v1::ControllerRevision;
         DEPLOYMENTS = deployment: apps::v1::Deployment;
         REPLICA_SETS = replica_set: apps::v1::ReplicaSet;
+    }
+    networking {
+        IP_ADDRESSES = ip_address: networking::v1::IPAddress;
+        SERVICE_CIDRS = service_cidr: networking::v1::ServiceCIDR;
     }
     policy {
         POD_DISRUPTION_BUDGETS = pod_disruption_budget: policy::v1::PodDisruptionBudget;
@@ -42,10 +49,22 @@ kinds! {
     }
     authentication {
         SELF_SUBJECT_REVIEWS = self_subject_review: authentication::v1::SelfSubjectReview;
+        TOKEN_REVIEWS = token_review: authentication::v1::TokenReview;
     }
     authorization {
         SELF_SUBJECT_ACCESS_REVIEWS = self_subject_access_review: authorization::v1::SelfSubjectAccessReview;
         SELF_SUBJECT_RULES_REVIEWS = self_subject_rules_review: authorization::v1::SelfSubjectRulesReview;
+        SUBJECT_ACCESS_REVIEWS = subject_access_review: authorization::v1::SubjectAccessReview;
+        LOCAL_SUBJECT_ACCESS_REVIEWS = local_subject_access_review: authorization::v1::LocalSubjectAccessReview;
+    }
+    rbac with rule {
+        CLUSTER_ROLES = cluster_role: rbac::v1::ClusterRole;
+        CLUSTER_ROLE_BINDINGS = cluster_role_binding: rbac::v1::ClusterRoleBinding;
+        ROLES = role: rbac::v1::Role;
+        ROLE_BINDINGS = role_binding: rbac::v1::RoleBinding;
+    }
+    certificates {
+        CERTIFICATE_SIGNING_REQUESTS = certificate_signing_request: certificates::v1::CertificateSigningRequest;
     }
     discovery {
         ENDPOINT_SLICES = endpoint_slice: discovery::v1::EndpointSlice;
@@ -53,5 +72,6 @@ kinds! {
     podium with os {
         CLUSTER_UPGRADES = cluster_upgrade;
         MACHINES = machine;
+        PEOPLE = person;
     }
 }

@@ -13,6 +13,7 @@ mod enlist;
 
 pub mod bugs;
 pub mod canonical;
+pub mod cidr;
 mod defaults;
 pub mod int_or_string;
 pub mod key;

@@ -5,6 +5,8 @@
 
 pub mod derived;
 
+use std::net::IpAddr;
+
 /// The longest DNS label, and the longest label value.
 pub const LABEL_BYTES: usize = 63;
 /// The longest DNS subdomain.
@@ -45,6 +47,16 @@ pub fn dns_subdomain(text: &str) -> Vec<String> {
     reasons
 }
 
+/// Anything that can stand between two slashes of a path: names of roles and of requests for certificates.
+#[must_use]
+pub fn path_segment(text: &str) -> Vec<String> {
+    if text == "." || text == ".." {
+        return vec![format!("may not be '{text}'")];
+    }
+    let found = ["/", "%"].into_iter().filter(|part| text.contains(part));
+    found.map(|part| format!("may not contain '{part}'")).collect()
+}
+
 /// A label that starts with a letter (RFC 1035): names of Services.
 #[must_use]
 pub fn dns_1035_label(text: &str) -> Vec<String> {
@@ -57,6 +69,60 @@ pub fn dns_1035_label(text: &str) -> Vec<String> {
         ));
     }
     reasons
+}
+
+/// A setting of the kernel: `net.core.somaxconn`, or with slashes.
+#[must_use]
+pub fn sysctl(text: &str) -> Vec<String> {
+    let good = |part: &str| {
+        let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let bytes = part.as_bytes();
+        bytes.first().is_some_and(|first| inner(*first))
+            && bytes.last().is_some_and(|last| inner(*last))
+            && bytes.iter().all(|byte| inner(*byte) || b"-_".contains(byte))
+    };
+    if text.len() <= SUBDOMAIN_BYTES && text.split(['.', '/']).all(good) {
+        return Vec::new();
+    }
+    vec![format!(
+        "must have at most {SUBDOMAIN_BYTES} characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\.\\/])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$"
+    )]
+}
+
+/// An address of IPv4 or IPv6 as everybody writes it: two spellings would be two names of one thing.
+#[must_use]
+pub fn ip_address(text: &str) -> Vec<String> {
+    let reason = match text.parse::<IpAddr>() {
+        Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned(),
+        Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
+            "must not be an IPv4-mapped IPv6 address".to_owned()
+        }
+        Ok(address) if address.to_string() != text => {
+            format!("must be in canonical form (\"{address}\")")
+        }
+        Ok(_) => return Vec::new(),
+    };
+    vec![reason]
+}
+
+/// Why no Service may lead to an address: behind it is not a pod, but whoever asks, or what only its node may reach.
+#[must_use]
+pub fn special_address(address: IpAddr) -> Option<&'static str> {
+    let (link_local, link_local_multicast) = match address {
+        IpAddr::V4(it) => (it.is_link_local(), it.octets().starts_with(&[224, 0, 0])),
+        IpAddr::V6(it) => (it.is_unicast_link_local(), it.segments()[0] & 0xff0f == 0xff02),
+    };
+    match address {
+        _ if address.is_unspecified() => Some("may not be unspecified (0.0.0.0 or ::)"),
+        _ if address.is_loopback() => {
+            Some("may not be in the loopback range (127.0.0.0/8, ::1/128)")
+        }
+        _ if link_local => Some("may not be in the link-local range (169.254.0.0/16, fe80::/10)"),
+        _ if link_local_multicast => {
+            Some("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)")
+        }
+        _ => None,
+    }
 }
 
 /// `name` or `prefix/name`: keys of labels and annotations, finalizers, resource names.
@@ -251,6 +317,9 @@ mod tests {
         for text in ["http", "a-1", "1-a"] {
             assert!(port_name(text).is_empty(), "{text}");
         }
+        for text in ["system:node", "anna@example.com", "A b"] {
+            assert!(path_segment(text).is_empty(), "{text}");
+        }
         assert!(config_key(".profile").is_empty() && environment_variable("my.var").is_empty());
     }
 
@@ -270,6 +339,9 @@ mod tests {
         }
         for text in ["", "80", "a--b", "-a", "a-", "HTTP", "abcdefghijklmnop"] {
             assert!(!port_name(text).is_empty(), "{text}");
+        }
+        for text in [".", "..", "a/b", "%41"] {
+            assert!(!path_segment(text).is_empty(), "{text}");
         }
         for text in ["", ".", "..", "..a", "a/b", "a b"] {
             assert!(!config_key(text).is_empty(), "{text}");

@@ -12,12 +12,13 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Read by every node, whole.
-pub const CLUSTER_WIDE: [GroupResource; 5] = [
+pub const CLUSTER_WIDE: [GroupResource; 6] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
     resources::SERVICES,
     resources::ENDPOINT_SLICES,
+    resources::SERVICE_CIDRS,
 ];
 
 /// Whether a pod is bound to the node of this name.

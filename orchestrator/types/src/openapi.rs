@@ -1,4 +1,5 @@
-//! The component schemas of OpenAPI v3 documents, with the marks that clients rely on.
+//! The schemas in OpenAPI documents, with the marks that clients rely on: components of the third version, and definitions of the
+//! second, which older clients read.
 //!
 //! kubectl reads them for `explain`, and to compute strategic merge patches: without the patch marks it would send
 //! lists whole, and what was removed from them would stay. Documents are made on demand and kept by nobody here.
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::kind::{Kind, Name};
 use crate::resource::{Resource, Verb};
-use crate::schema::{merge_of, unpacked};
+use crate::schema::{mark, merge_of, unpacked};
 
 const PACKED_REFERENCE: &str = "#/$defs/";
 const REFERENCE: &str = "#/components/schemas/";
@@ -29,61 +30,107 @@ pub fn list_schema_name(kind: &Kind) -> String {
 /// times the room.
 #[must_use]
 pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
+    let mut text = String::new();
+    each_schema(resources, |name, schema| {
+        let comma = if text.is_empty() { "{" } else { "," };
+        // Writing to a String cannot fail.
+        let _ = write!(text, "{comma}{}:{schema}", Value::from(name));
+    });
+    text.push('}');
+    text
+}
+
+/// Gives each of what stands under `definitions` in the document of all resources, in the words of OpenAPI v2.
+pub fn each_definition<'a>(
+    resources: impl IntoIterator<Item = &'a Resource>,
+    mut take: impl FnMut(&str, &Value),
+) {
+    each_schema(resources, |name, schema| {
+        let mut schema = schema.clone();
+        older(&mut schema);
+        take(name, &schema);
+    });
+}
+
+fn each_schema<'a>(
+    resources: impl IntoIterator<Item = &'a Resource>,
+    mut take: impl FnMut(&str, &Value),
+) {
     let mut document = Document::default();
-    let mut of = (Name::default(), Name::default());
+    let mut groups = BTreeSet::<(Name, Name)>::new();
     for resource in resources {
-        of = (resource.kind.group.clone(), resource.kind.version.clone());
+        groups.insert((resource.kind.group.clone(), resource.kind.version.clone()));
         if resource.has(Verb::List) {
-            document.list(&resource.kind);
+            take(&list_schema_name(&resource.kind), &list_schema(&resource.kind));
         }
         document.kind(&resource.kind);
         let parts = resource.definition.subresources.iter();
         parts.filter_map(|part| part.kind.as_ref()).for_each(|kind| document.kind(kind));
     }
-    for name in ["DeleteOptions", "Status"] {
-        // They belong to every group.
-        let schema = Kind::machinery(name).schema;
-        document.kind(&Kind::new(of.0.clone(), of.1.clone(), name, schema));
+    for (group, version) in groups {
+        for name in ["DeleteOptions", "Status"] {
+            // They belong to every group.
+            let schema = Kind::machinery(name).schema;
+            document.kind(&Kind::new(group.clone(), version.clone(), name, schema));
+        }
     }
-    document.finish()
+    document.finish(take);
+}
+
+/// Says in OpenAPI v2 what was said in v3. It knows no alternatives and no nothing, and a reference stands beside other words.
+fn older(schema: &mut Value) {
+    let Some(object) = schema.as_object_mut() else { return };
+    if let Some(Value::Array(all)) = object.remove("allOf")
+        && let Some(reference) = all.first().and_then(|it| it.get("$ref")?.as_str())
+    {
+        let name = reference.strip_prefix(REFERENCE).unwrap_or(reference);
+        object.insert("$ref".to_owned(), format!("#/definitions/{name}").into());
+        object.remove("default");
+    }
+    let either = object.remove("oneOf").is_some() | object.remove("anyOf").is_some();
+    if either && !object.contains_key("type") {
+        object.insert("type".to_owned(), "string".into());
+    }
+    object.remove("nullable");
+    for below in ["items", "additionalProperties"] {
+        if let Some(schema) = object.get_mut(below) {
+            older(schema);
+        }
+    }
+    if let Some(Value::Object(properties)) = object.get_mut("properties") {
+        properties.values_mut().for_each(older);
+    }
 }
 
 #[derive(Default)]
 struct Document {
-    text: String,
-    /// Definitions that stand in it, or will: by name, with the mark of their kind.
-    wanted: BTreeMap<String, Option<Value>>,
+    /// Definitions that stand in it, or will: by name, with the marks of their kinds.
+    wanted: BTreeMap<String, Vec<Value>>,
     /// What custom kinds have given.
     given: BTreeMap<String, Value>,
 }
 
 impl Document {
-    fn add(&mut self, name: &str, schema: &Value) {
-        let comma = if self.text.is_empty() { "{" } else { "," };
-        // Writing to a String cannot fail.
-        let _ = write!(self.text, "{comma}{}:{schema}", Value::from(name));
-    }
-
-    fn list(&mut self, kind: &Kind) {
-        self.add(&list_schema_name(kind), &list_schema(kind));
-    }
-
     fn kind(&mut self, kind: &Kind) {
         let name = kind.schema.definition().to_owned();
         if let Some(given) = kind.schema.given() {
             self.given.insert(name.clone(), whole(given));
         }
-        self.wanted.insert(name, Some(gvk(&kind.group, &kind.version, &kind.name)));
+        let (marks, mark) =
+            (self.wanted.entry(name).or_default(), gvk(&kind.group, &kind.version, &kind.name));
+        if !marks.contains(&mark) {
+            marks.push(mark);
+        }
     }
 
-    /// Adds what is wanted, and all that this refers to.
-    fn finish(mut self) -> String {
+    /// Gives what is wanted, and all that this refers to.
+    fn finish(mut self, mut take: impl FnMut(&str, &Value)) {
         let text = unpacked(include_bytes!(concat!(env!("OUT_DIR"), "/definitions.zz")));
         let definitions: BTreeMap<&str, &RawValue> =
             serde_json::from_slice(&text).expect("packed by the build script");
         self.wanted.entry(LIST_METADATA.to_owned()).or_default();
         let mut seen = BTreeSet::new();
-        while let Some((name, mark)) = self.wanted.pop_first() {
+        while let Some((name, marks)) = self.wanted.pop_first() {
             if !seen.insert(name.clone()) {
                 continue;
             }
@@ -96,13 +143,11 @@ impl Document {
             for name in referred.into_iter().filter(|name| !seen.contains(name)) {
                 self.wanted.entry(name).or_default();
             }
-            if let (Some(mark), Some(schema)) = (mark, schema.as_object_mut()) {
-                schema.insert("x-kubernetes-group-version-kind".to_owned(), mark);
+            if let (false, Some(schema)) = (marks.is_empty(), schema.as_object_mut()) {
+                schema.insert("x-kubernetes-group-version-kind".to_owned(), marks.into());
             }
-            self.add(&name, &schema);
+            take(&name, &schema);
         }
-        self.text.push('}');
-        self.text
     }
 }
 
@@ -120,7 +165,7 @@ fn whole(given: &Value) -> Value {
 }
 
 fn gvk(group: &str, version: &str, kind: &str) -> Value {
-    json!([{"group": group, "version": version, "kind": kind}])
+    json!({"group": group, "version": version, "kind": kind})
 }
 
 fn list_schema(kind: &Kind) -> Value {
@@ -135,7 +180,7 @@ fn list_schema(kind: &Kind) -> Value {
             "metadata": {"allOf": [{"$ref": format!("{REFERENCE}{LIST_METADATA}")}], "default": {}, "description": "Standard list metadata."},
             "items": {"type": "array", "description": "The objects.", "items": {"allOf": [{"$ref": format!("{REFERENCE}{}", kind.schema.definition())}], "default": {}}},
         },
-        "x-kubernetes-group-version-kind": gvk(&kind.group, &kind.version, &name),
+        "x-kubernetes-group-version-kind": [gvk(&kind.group, &kind.version, &name)],
     })
 }
 
@@ -158,6 +203,7 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
             object.remove("required");
         }
     }
+    mark(name, object);
     let Some(Value::Object(properties)) = object.get_mut("properties") else { return };
     for (field, schema) in properties {
         refer(schema, wanted);
@@ -247,6 +293,9 @@ mod tests {
             containers["items"],
             json!({"allOf": [{"$ref": "#/components/schemas/io.k8s.api.core.v1.Container"}]})
         );
+        let ports = &core["io.k8s.api.core.v1.Container"]["properties"]["ports"];
+        assert_eq!(ports["x-kubernetes-list-map-keys"], json!(["containerPort", "protocol"]));
+        assert_eq!(core["io.k8s.api.core.v1.ObjectReference"]["x-kubernetes-map-type"], "atomic");
         assert_eq!(
             core["io.k8s.api.core.v1.PodSpec"]["properties"]["volumes"]["x-kubernetes-patch-strategy"],
             "merge,retainKeys"
@@ -260,5 +309,31 @@ mod tests {
         let description =
             core["io.k8s.api.core.v1.Pod"]["properties"]["spec"]["description"].as_str();
         assert!(description.is_some_and(|text| !text.is_empty()), "explain needs descriptions");
+    }
+    #[test]
+    fn older_clients_read_the_same_in_their_words() {
+        let mut all = serde_json::Map::new();
+        let served = kinds::served().iter().map(AsRef::as_ref);
+        super::each_definition(served, |name, schema| {
+            let known = all.insert(name.to_owned(), schema.clone());
+            assert_eq!(known, None, "{name} comes twice");
+        });
+        let all = Value::Object(all);
+        let mut found = Vec::new();
+        references(&all, &mut found);
+        for reference in found {
+            let name = reference.strip_prefix("#/definitions/").expect("a definition");
+            assert!(all.get(name).is_some(), "{name} is missing");
+        }
+        let spec = &all["io.k8s.api.core.v1.Pod"]["properties"]["spec"];
+        assert_eq!(spec["$ref"], "#/definitions/io.k8s.api.core.v1.PodSpec");
+        assert!(spec["description"].is_string());
+        let port = &all["io.k8s.apimachinery.pkg.util.intstr.IntOrString"];
+        assert_eq!((&port["type"], &port["format"]), (&json!("string"), &json!("int-or-string")));
+        let options = &all["io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions"];
+        let groups = options["x-kubernetes-group-version-kind"].as_array().expect("marks");
+        assert!(
+            groups.contains(&json!({"group": "apps", "version": "v1", "kind": "DeleteOptions"}))
+        );
     }
 }

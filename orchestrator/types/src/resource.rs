@@ -105,6 +105,13 @@ impl Subresource {
         let kind = Some(Arc::new(Kind::built_in("autoscaling", "v1", "Scale")));
         Self { name: "scale", kind, verbs: Verb::PART, action: Action::Scale }
     }
+
+    /// What HTTP requests are passed on to; `action` says who that is.
+    #[must_use]
+    pub fn proxy(action: Action) -> Self {
+        const VERBS: &[Verb] = &[Verb::Create, Verb::Delete, Verb::Get, Verb::Patch, Verb::Update];
+        Self { name: "proxy", kind: None, verbs: VERBS, action }
+    }
 }
 
 /// What a subresource does.
@@ -118,6 +125,8 @@ pub enum Action {
     Bind,
     /// Deletes a pod if nothing is against it.
     Evict,
+    /// Gives a token of a ServiceAccount.
+    IssueToken,
     /// Sends a container's log.
     Log,
     /// Runs a program in a container.
@@ -126,12 +135,20 @@ pub enum Action {
     Attach,
     /// Connects to ports of a pod.
     PortForward,
+    /// Passes a request on to a pod.
+    PodProxy,
+    /// Passes a request on to a pod of a Service.
+    ServiceProxy,
+    /// Answers a request as the agent of a node does.
+    NodeProxy,
     /// Sends what a machine said while it booted, and since.
     MachineLog,
     /// Tells how a machine is, in its own words.
     MachineReport,
     /// Puts an image of the operating system into a machine's other slot.
     MachineImage,
+    /// Gives a person a certificate for a key.
+    PersonCertificate,
 }
 
 /// How deletions go.
@@ -152,8 +169,12 @@ pub enum Question {
     Identity,
     /// Whether they may do something.
     Access,
+    /// Whether somebody else may.
+    AccessOf,
     /// What they may do in a namespace.
     Rules,
+    /// Whose a token is: the question of those who were shown it.
+    Token,
 }
 
 /// The way between the stored form and another.
@@ -313,6 +334,11 @@ pub trait Rules: Send + Sync {
         let _ = (new, old);
     }
 
+    /// Keeps in an object of which a part was written what that part does not say. Of `status`, all but the status is kept already.
+    fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
+        let _ = (part, new, old);
+    }
+
     /// Whether a change is one that somebody has to act upon.
     fn needs_action(&self, new: &Value, old: &Value) -> bool {
         new.get("spec") != old.get("spec")
@@ -331,6 +357,11 @@ pub trait Rules: Send + Sync {
     /// Reports what speaks against the status of an object. Statuses are written by the system, which is trusted with most.
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let _ = (report, object);
+    }
+
+    /// Reports what speaks against an object of which a part was written, in the place of `old`.
+    fn validate_part(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
+        let _ = (report, part, object, old);
     }
 
     /// The columns of its table; the first names the object, except for events.

@@ -13,6 +13,7 @@ mod cursor;
 mod decode;
 mod foreign;
 mod merge;
+mod owners;
 mod protobuf;
 mod tree;
 mod zeros;
@@ -28,10 +29,12 @@ pub use cursor::{Cursor, Strategy};
 pub use decode::{DecodeError, Decoded, FieldValidation, check, decode};
 pub use foreign::keep_foreign;
 pub use merge::{Mark, Merge};
+pub use owners::{ItemKey, Parts};
 pub use protobuf::{ProtobufError, read_protobuf};
 pub use zeros::without_zeros;
 
 pub(crate) use merge::{SET, by, merge_of, retain, retaining};
+pub(crate) use owners::mark;
 
 use tree::{Shape, Tree};
 

@@ -17,7 +17,7 @@ pub fn prepare_create(definition: &Definition, object: &mut Value) {
 }
 
 /// Combines a changed object with the stored one: on the main path (`None`) the status is kept, on `Some("status")` all but
-/// the status. Other subresources are the API's own and leave the object as it is.
+/// the status. What other parts say is known by the rules of the kind.
 pub fn prepare_update(
     definition: &Definition,
     new: &mut Value,
@@ -26,8 +26,12 @@ pub fn prepare_update(
 ) {
     match subresource {
         None => update_main(definition, new, old),
-        Some("status") => update_status(new, old),
-        Some(_) => {}
+        Some(part) => {
+            if part == "status" {
+                update_status(new, old);
+            }
+            definition.rules.prepare_part(part, new, old);
+        }
     }
 }
 

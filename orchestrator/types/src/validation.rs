@@ -9,6 +9,7 @@ pub(crate) mod metadata;
 pub(crate) mod range;
 mod report;
 pub(crate) mod selector;
+pub mod token;
 
 use std::fmt;
 
@@ -86,12 +87,15 @@ pub fn update(definition: &Definition, new: &Value, old: &Value) -> Vec<Cause> {
     report.into_causes()
 }
 
-/// What speaks against this status in the place of the stored object's.
+/// What speaks against this object in the place of the stored one, of which a part was written: `status`, `approval`.
 #[must_use]
-pub fn update_status(definition: &Definition, new: &Value, old: &Value) -> Vec<Cause> {
+pub fn update_part(definition: &Definition, part: &str, new: &Value, old: &Value) -> Vec<Cause> {
     let mut report = Report::default();
     metadata::update(&mut report, new, old);
-    definition.rules.validate_status(&mut report, new);
+    if part == "status" {
+        definition.rules.validate_status(&mut report, new);
+    }
+    definition.rules.validate_part(&mut report, part, new, old);
     report.into_causes()
 }
 

@@ -10,14 +10,11 @@ use anyhow::ensure;
 use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::boot::Firmware;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
+use podium_qemu_tests::versions::{MACHINES, Next, blessed};
 use serde_json::Value;
 
 use crate::Bench;
 use crate::figures::Table;
-use images::{MACHINES, Next, blessed};
-
-#[path = "../upgrade/images.rs"]
-mod images;
 
 const COUNT: u16 = 3;
 const LOOK: Duration = Duration::from_millis(200);

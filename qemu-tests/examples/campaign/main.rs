@@ -30,7 +30,7 @@ struct Campaign {
     command: fn(image: &Path, first: u64, cases: u64) -> Command,
 }
 
-const CAMPAIGNS: [Campaign; 10] = [
+const CAMPAIGNS: [Campaign; 13] = [
     Campaign {
         name: "seeds",
         case: "a simulated cluster that lives for ten minutes and more under faults",
@@ -96,11 +96,32 @@ const CAMPAIGNS: [Campaign; 10] = [
         command: |image, _, _| machines(image, &["run", "--example", "upgrade"]),
     },
     Campaign {
+        name: "faults",
+        case: "a machine that tries a version which does not serve, for one of fourteen reasons",
+        round: 1,
+        share: 2,
+        command: |image, first, cases| numbered(image, "faults", first, cases),
+    },
+    Campaign {
+        name: "upgrade-cuts",
+        case: "an upgrade that is cut off after one of its writes or flushes",
+        round: 500,
+        share: 2,
+        command: |image, first, cases| numbered(image, "upgrade-cuts", first, cases),
+    },
+    Campaign {
         name: "attack",
         case: "three machines, and pods that take all they can get",
         round: 1,
         share: 1,
         command: |image, _, _| machines(image, &["run", "--example", "attack"]),
+    },
+    Campaign {
+        name: "clients",
+        case: "all that kubectl of four versions, helm of two, and programs in three languages do in their first hour",
+        round: 1,
+        share: 1,
+        command: |image, _, _| machines(image, &["run", "--example", "clients"]),
     },
     Campaign {
         name: "fuzz",
@@ -132,6 +153,13 @@ fn load(name: &str, first: u64, cases: u64) -> Command {
 fn machines(image: &Path, words: &[&str]) -> Command {
     let mut command = cargo(&[words, &["--package", "podium-qemu-tests"]].concat());
     command.env("PODIUM_IMAGE", image);
+    command
+}
+
+/// An example that is told where to begin.
+fn numbered(image: &Path, name: &str, first: u64, cases: u64) -> Command {
+    let mut command = machines(image, &["run", "--example", name]);
+    command.args(["--", "--first", &first.to_string(), "--cases", &cases.to_string()]);
     command
 }
 

@@ -25,11 +25,12 @@ pub struct Target {
 }
 
 /// All of them, in the order in which a campaign takes them.
-pub const TARGETS: [Target; 14] = [
+pub const TARGETS: [Target; 15] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
     Target { name: "address", read: podium_api::http::fuzz::address, seeds: seeds::addresses },
     Target { name: "spdy", read: podium_api::http::fuzz::spdy, seeds: seeds::spdy },
+    Target { name: "page", read: podium_api::http::fuzz::page, seeds: seeds::pages },
     Target {
         name: "announcement",
         read: podium_peer::fuzz::announcement,

@@ -47,6 +47,11 @@ pub(crate) fn spdy() -> Vec<Vec<u8>> {
     vec![b"\x80\x03\0\x06\0\0\0\x04\0\0\0\x01\0\0\0\x01\x01\0\0\x02hi".to_vec()]
 }
 
+/// A link, a comment, and an element in which nothing is a tag.
+pub(crate) fn pages() -> Vec<Vec<u8>> {
+    vec![b"<a title='x' href=\"/a\"><!-- > --><img src=/b><script>a < b</script>".to_vec()]
+}
+
 /// The first variant of what is said, in postcard.
 pub(crate) fn announcements() -> Vec<Vec<u8>> {
     vec![[&[0][..], &[7; 32], b"\x01\0\x0a\0\0\x01\xac\x32"].concat()]

@@ -49,6 +49,30 @@ impl Cluster {
         }
     }
 
+    /// Waits until the node of a machine serves by its own word, and all are Ready; gives what PID 1 says of the machine. The cluster
+    /// takes a machine for Ready for a while after it has gone.
+    ///
+    /// # Errors
+    /// `limit` passes: the last answer is in the error.
+    pub fn wait_served(&mut self, machine: u16, limit: Duration) -> anyhow::Result<Value> {
+        let started = Instant::now();
+        let path = format!("/apis/podium.dev/v1/machines/{}/report", machine_name(machine));
+        loop {
+            let report = self.api().and_then(|api| api.get(&path)?.json());
+            let all_are_ready = self.not_ready().is_ok_and(|missing| missing.is_empty());
+            match report {
+                Ok(report) if all_are_ready && report["node"]["report"]["ready"] == true => {
+                    return Ok(report);
+                }
+                Ok(report) if started.elapsed() > limit => bail!("it does not serve: {report}"),
+                Err(error) if started.elapsed() > limit => {
+                    return Err(error).context("it does not serve");
+                }
+                Ok(_) | Err(_) => std::thread::park_timeout(Duration::from_millis(200)),
+            }
+        }
+    }
+
     /// The machines that are on and whose nodes are not Ready.
     ///
     /// # Errors
@@ -167,7 +191,20 @@ pub fn is_ready(object: &Value) -> bool {
         .is_some_and(|all| all.iter().any(|it| it["type"] == "Ready" && it["status"] == "True"))
 }
 
-/// A kubeconfig with everything in it, so that it can be moved.
+/// Whom a kubeconfig is for.
+#[derive(Clone, Copy, Debug)]
+pub struct Login<'a> {
+    /// The name, for people.
+    pub user: &'a str,
+    /// The certificate, in PEM.
+    pub certificate_pem: &'a str,
+    /// Its key, in PEM.
+    pub key_pem: &'a str,
+    /// Where commands look that name no namespace.
+    pub namespace: Option<&'a str>,
+}
+
+/// The administrator's kubeconfig.
 ///
 /// # Errors
 /// The administrator's key or certificate cannot be read.
@@ -177,21 +214,39 @@ pub fn kubeconfig(
     authority_pem: &str,
     credentials: &Credentials,
 ) -> anyhow::Result<String> {
+    let (certificate_pem, key_pem) = (&credentials.certificate_pem()?, &credentials.key_pem()?);
+    let login = Login { user: "admin", certificate_pem, key_pem, namespace: None };
+    kubeconfig_for(login, name, server, authority_pem)
+}
+
+/// A kubeconfig with everything in it, so that it can be moved.
+///
+/// # Errors
+/// None that is known.
+pub fn kubeconfig_for(
+    login: Login<'_>,
+    name: &str,
+    server: SocketAddr,
+    authority_pem: &str,
+) -> anyhow::Result<String> {
     use base64::Engine as _;
     let encode = |pem: &str| base64::engine::general_purpose::STANDARD.encode(pem);
-    let config = serde_json::json!({
+    let mut config = serde_json::json!({
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{ "name": name, "cluster": {
             "server": format!("https://{server}"),
             "certificate-authority-data": encode(authority_pem),
         }}],
-        "users": [{ "name": "admin", "user": {
-            "client-certificate-data": encode(&credentials.certificate_pem()?),
-            "client-key-data": encode(&credentials.key_pem()?),
+        "users": [{ "name": login.user, "user": {
+            "client-certificate-data": encode(login.certificate_pem),
+            "client-key-data": encode(login.key_pem),
         }}],
-        "contexts": [{ "name": name, "context": { "cluster": name, "user": "admin" } }],
+        "contexts": [{ "name": name, "context": { "cluster": name, "user": login.user } }],
         "current-context": name,
     });
+    if let Some(namespace) = login.namespace {
+        config["contexts"][0]["context"]["namespace"] = namespace.into();
+    }
     Ok(serde_json::to_string_pretty(&config)?)
 }

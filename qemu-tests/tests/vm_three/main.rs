@@ -8,6 +8,7 @@ mod disks;
 mod history;
 mod loss;
 mod network;
+mod people;
 mod power;
 mod strangers;
 
@@ -17,8 +18,9 @@ const ALL: [u16; 3] = [0, 1, 2];
 #[test]
 fn three_machines_are_one_cluster() -> anyhow::Result<()> {
     let mut rig = Rig::thaw(&frozen("vm-three")?, 3)?;
-    let parts: [&[Scenario]; 6] = [
+    let parts: [&[Scenario]; 7] = [
         &network::SCENARIOS,
+        &people::SCENARIOS,
         &strangers::SCENARIOS,
         &loss::SCENARIOS,
         &history::SCENARIOS,

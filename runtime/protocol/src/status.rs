@@ -49,8 +49,8 @@ pub enum Request {
     Shutdown,
     /// Copy a container's output from now on, and feed its standard input. The request carries three descriptors (any of them may
     /// be `/dev/null`): read from as the container's standard input, written to as its output and error. They are made
-    /// non-blocking; a reader that does not keep up loses output, never the container time. Answered by [`Reply::Done`]; the
-    /// attachment ends with the connection or the container.
+    /// non-blocking. The container's output waits for a reader that does not keep up; one that takes nothing for minutes is let go.
+    /// Answered by [`Reply::Done`]; the attachment ends with the connection or the container.
     Attach {
         /// The container.
         id: String,

@@ -2,8 +2,17 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use rustix::event::epoll::EventFlags;
+use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 
 use crate::log::Stream;
+use crate::poll::{Poll, Source};
+
+/// A client that takes nothing for so long is let go: it holds up the container. As long as the API waits for those who read with a
+/// pager.
+const PATIENCE: Duration = Duration::from_secs(5 * 60);
 
 /// An attached client's own descriptors.
 #[derive(Debug)]
@@ -12,8 +21,8 @@ pub(crate) struct Attachment {
     pub(crate) client: u64,
     /// Read from for the container; `None` after its end.
     pub(crate) stdin: Option<(u64, OwnedFd)>,
-    stdout: OwnedFd,
-    stderr: OwnedFd,
+    stdout: Outlet,
+    stderr: Outlet,
 }
 
 impl Attachment {
@@ -24,22 +33,112 @@ impl Attachment {
         stdout: OwnedFd,
         stderr: OwnedFd,
     ) -> Self {
-        Self { client, stdin, stdout, stderr }
+        Self { client, stdin, stdout: Outlet::new(stdout), stderr: Outlet::new(stderr) }
     }
 
-    /// Copies what the container wrote. What the client does not take in time is lost to it, not to the log.
-    pub(crate) fn copy(&self, stream: Stream, bytes: &[u8]) {
+    fn outlets(&mut self) -> [&mut Outlet; 2] {
+        [&mut self.stdout, &mut self.stderr]
+    }
+
+    /// Copies what the container wrote.
+    pub(crate) fn copy(&mut self, stream: Stream, bytes: &[u8]) {
         let to = match stream {
-            Stream::Stdout => &self.stdout,
-            Stream::Stderr => &self.stderr,
+            Stream::Stdout => &mut self.stdout,
+            Stream::Stderr => &mut self.stderr,
         };
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            match rustix::io::write(to, rest) {
-                Ok(written) => rest = rest.get(written..).unwrap_or_default(),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(_) => return,
+        if to.waiting.is_empty() {
+            to.taken_at = Instant::now();
+        }
+        to.waiting.extend_from_slice(bytes);
+        to.flush();
+    }
+
+    /// Gives the client what waits for it, as far as it takes it now.
+    pub(crate) fn flush(&mut self) {
+        self.outlets().into_iter().for_each(Outlet::flush);
+    }
+
+    /// Has the poll set tell when a client that is late can take more. True if it is late.
+    pub(crate) fn watch(&mut self, poll: &mut Poll) -> bool {
+        let client = self.client;
+        let mut late = false;
+        for outlet in self.outlets() {
+            late |= !outlet.waiting.is_empty();
+            match (outlet.waiting.is_empty(), outlet.number) {
+                (false, None) => {
+                    // Refused only for what can always be written.
+                    outlet.number =
+                        poll.add(&outlet.fd, Source::Outlet(client), EventFlags::OUT).ok();
+                }
+                (true, Some(_)) => outlet.forget(poll),
+                _ => {}
             }
+        }
+        late
+    }
+
+    /// Whether the client has been late for too long.
+    pub(crate) fn is_stuck(&self) -> bool {
+        [&self.stdout, &self.stderr]
+            .iter()
+            .any(|outlet| !outlet.waiting.is_empty() && outlet.taken_at.elapsed() > PATIENCE)
+    }
+
+    /// The container has ended, and the shim may end before a late client has read: what it has not taken yet stays in its pipes.
+    pub(crate) fn leave_rest(&mut self) {
+        for outlet in self.outlets().into_iter().filter(|outlet| !outlet.waiting.is_empty()) {
+            let size = fcntl_getpipe_size(&outlet.fd).unwrap_or(0) + outlet.waiting.len();
+            // Twice, as pages in it need not be full. What no pipe takes is lost to the client, not to the log.
+            let _ = fcntl_setpipe_size(&outlet.fd, 2 * size);
+            outlet.flush();
+        }
+    }
+
+    /// Takes it out of the poll set.
+    pub(crate) fn part(mut self, poll: &mut Poll) {
+        if let Some((at, stdin)) = self.stdin.take() {
+            poll.remove(&stdin, at);
+        }
+        self.outlets().into_iter().for_each(|outlet| outlet.forget(poll));
+    }
+}
+
+/// Where a client reads an output, and what it has not taken yet.
+#[derive(Debug)]
+struct Outlet {
+    fd: OwnedFd,
+    waiting: Vec<u8>,
+    /// Its number in the poll set, while something waits.
+    number: Option<u64>,
+    /// When it took something last, or began to be late.
+    taken_at: Instant,
+}
+
+impl Outlet {
+    fn new(fd: OwnedFd) -> Self {
+        Self { fd, waiting: Vec::new(), number: None, taken_at: Instant::now() }
+    }
+
+    fn flush(&mut self) {
+        let mut written = 0;
+        while let Some(rest) = self.waiting.get(written..).filter(|rest| !rest.is_empty()) {
+            match rustix::io::write(&self.fd, rest) {
+                Ok(count) => {
+                    written += count;
+                    self.taken_at = Instant::now();
+                }
+                Err(rustix::io::Errno::INTR) => {}
+                Err(rustix::io::Errno::AGAIN) => break,
+                // Nobody reads any more.
+                Err(_) => written = self.waiting.len(),
+            }
+        }
+        self.waiting.drain(..written);
+    }
+
+    fn forget(&mut self, poll: &mut Poll) {
+        if let Some(number) = self.number.take() {
+            poll.remove(&self.fd, number);
         }
     }
 }

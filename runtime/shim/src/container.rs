@@ -57,6 +57,8 @@ pub(crate) struct Container {
     pub(crate) input: Option<Input>,
     pub(crate) terminal: Option<OwnedFd>,
     pub(crate) attachments: Vec<Attachment>,
+    /// Its output waits for an attached client.
+    pub(crate) waits: bool,
 }
 
 /// A stream that the shim reads.
@@ -91,6 +93,7 @@ impl Container {
             input: None,
             terminal: None,
             attachments: Vec::new(),
+            waits: false,
         }
     }
 
@@ -179,7 +182,7 @@ impl Container {
             return false;
         };
         self.log.write(stream, bytes, now);
-        for attachment in &self.attachments {
+        for attachment in &mut self.attachments {
             attachment.copy(stream, bytes);
         }
         true

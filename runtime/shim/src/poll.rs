@@ -26,6 +26,8 @@ pub(crate) enum Source {
     Input(u64),
     /// An attached client has standard input for a container; the number is the client's.
     Attached(u64),
+    /// An attached client that was late takes more of a container's output; the number is the client's.
+    Outlet(u64),
 }
 
 /// The set.

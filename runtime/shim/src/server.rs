@@ -29,6 +29,9 @@ use crate::{failure, time};
 /// only matters where the kernel tells late.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
+/// How often to look whether a client that is late still takes something. It has minutes.
+const LOOK_FOR_STUCK: Duration = Duration::from_secs(1);
+
 /// One read from a container's stream. Output of empty lines grows forty-fold in the log, which bounds what is worth reading at once.
 const READ_BYTES: usize = 16 << 10;
 
@@ -86,6 +89,7 @@ impl Server {
                     Some(Source::Output(container, stream)) => self.pump(container, stream),
                     Some(Source::Input(container)) => self.feed(container),
                     Some(Source::Attached(client)) => self.take_typed(client),
+                    Some(Source::Outlet(client)) => self.catch_up(client),
                     None => {}
                 }
             }
@@ -97,7 +101,9 @@ impl Server {
     fn timeout(&self) -> Option<Duration> {
         let ending =
             self.containers.iter().any(|container| matches!(container.state, State::Ending { .. }));
-        (ending || !self.leftovers.is_empty()).then_some(LOOK_AGAIN)
+        let late = self.containers.iter().any(|container| container.waits);
+        let late = late.then_some(LOOK_FOR_STUCK);
+        if ending || !self.leftovers.is_empty() { Some(LOOK_AGAIN) } else { late }
     }
 
     fn accept(&mut self) {
@@ -225,6 +231,10 @@ impl Server {
     /// Completes what could not be completed at once.
     fn settle(&mut self) {
         self.leftovers.retain(|group| !group.remove());
+        let attachments = self.containers.iter().flat_map(|container| &container.attachments);
+        let stuck: Vec<u64> =
+            attachments.filter(|it| it.is_stuck()).map(|attachment| attachment.client).collect();
+        stuck.into_iter().for_each(|client| self.forget_client(client));
         for index in 0..self.containers.len() {
             let Some(container) = self.containers.get(index) else { return };
             let Some(exit) = container.record() else { continue };

@@ -127,6 +127,34 @@ fn a_service_without_endpoints_refuses_at_once() {
 }
 
 #[test]
+fn a_range_that_is_added_is_served_like_the_first() {
+    let node = Node::new(2);
+    let mut dataplane = node.open();
+    let (address, nobody) = (Ipv4Addr::new(203, 0, 113, 10), Ipv4Addr::new(203, 0, 113, 11));
+    let added = BTreeSet::from([cidr("203.0.113.0/24")]);
+    node.namespace.run(|| dataplane.apply_ranges(&added)).expect("a range");
+    let mut services = ServiceTable::new();
+    let service = ServiceAddress { address, protocol: Protocol::Tcp, port: 80 };
+    services.insert(service, BTreeSet::from([Endpoint { address: pod_address(3), port: 8080 }]));
+    dataplane.apply_services(&services).expect("apply");
+    node.pods[1].serve(8080, "second");
+    assert_eq!(
+        node.namespace.ask(address, 80).expect("from the node"),
+        ("second".into(), NODE.into())
+    );
+    assert_eq!(node.pods[0].ask(address, 80).expect("from a pod").0, "second");
+    // Another node of this machine finds the range, and takes it away.
+    let mut dataplane = node.open();
+    for client in [&node.pods[0], &node.namespace] {
+        let error = client.ask(nobody, 80).expect_err("no such service");
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
+    }
+    node.namespace.run(|| dataplane.apply_ranges(&BTreeSet::new())).expect("no range");
+    let error = node.namespace.ask(nobody, 80).expect_err("no way there");
+    assert_ne!(error.kind(), std::io::ErrorKind::ConnectionRefused);
+}
+
+#[test]
 fn connections_spread_evenly_over_the_endpoints_and_follow_changes() {
     let node = Node::new(4);
     for (pod, name) in node.pods[1..].iter().zip(["a", "b", "c"]) {

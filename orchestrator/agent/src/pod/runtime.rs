@@ -17,6 +17,7 @@ use crate::host::Host;
 use crate::interface::{PodRef, PulledImage};
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, Subscription};
+use crate::streams::StreamError;
 use crate::volumes::{PublishedVolumes, VolumeFolders};
 use crate::{container, dns, remains};
 
@@ -61,6 +62,19 @@ impl PodRuntime {
 
     pub(crate) fn shim(&self) -> Shim {
         Shim::at(&self.dir())
+    }
+
+    /// The network namespace in which the pod runs.
+    pub(crate) async fn network(&self) -> Result<PathBuf, StreamError> {
+        // The shim itself says which process it is: one that is gone may have left its number to another.
+        let shim = self.shim().status().await;
+        let pid = shim.map_err(|_| StreamError::NoSandbox(self.name.name.clone()))?.pid;
+        Ok(PathBuf::from(format!("/proc/{pid}/ns/net")))
+    }
+
+    /// The address at which others know the pod.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        self.known(|known| known.running.addresses.first().copied())
     }
 
     /// The log of an instance.

@@ -56,6 +56,11 @@ pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<
     Ok(())
 }
 
+/// What a file of the volume holds now, as text.
+pub(crate) fn present(volume: &Path, path: &str) -> Option<String> {
+    fs::read_to_string(volume.join(DATA).join(path)).ok()
+}
+
 fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeError> {
     fs::create_dir_all(folder).map_err(failed("make", folder))?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))

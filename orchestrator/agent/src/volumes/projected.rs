@@ -1,17 +1,23 @@
 //! `projected`: files from several sources in one volume. Secrets may be among them, so it never reaches a disk.
 
+use std::path::Path;
 use std::sync::Arc;
 
-use podium_types::k8s::api::core::v1::{Volume, VolumeProjection};
+use podium_types::k8s::api::core::v1::{ServiceAccountTokenProjection, Volume, VolumeProjection};
 
 use super::driver::Driver;
-use super::object_files::{self, Selection};
-use super::payload::Files;
+use super::object_files::{self, Selection, mode_of};
+use super::payload::{self, File, Files};
 use super::{LocalVolume, Published, Request, VolumeError, config_map, downward_api, secret};
-use crate::interface::ObjectReader;
+use crate::interface::{ObjectReader, PodRef, TokenWish};
+use crate::tokens::Tokens;
+
+/// The life of a token that nobody says; the API sets it in every pod.
+const DEFAULT_SECONDS: i64 = 3600;
 
 pub(super) struct ProjectedDriver {
     pub(super) objects: Arc<dyn ObjectReader>,
+    pub(super) tokens: Arc<Tokens>,
 }
 
 impl Driver for ProjectedDriver {
@@ -31,6 +37,11 @@ impl Driver for ProjectedDriver {
         let source = Request::source(request.volume.projected.as_ref())?;
         let mut files = Files::new();
         for part in source.sources.iter().flatten() {
+            if let Some(part) = &part.service_account_token {
+                let file = self.token(request, part, source.default_mode, &local.in_memory())?;
+                files.insert(part.path.clone(), file);
+                continue;
+            }
             files.extend(self.files(request, part, source.default_mode)?);
         }
         object_files::publish(request, local.in_memory(), &files)
@@ -42,6 +53,27 @@ impl Driver for ProjectedDriver {
 }
 
 impl ProjectedDriver {
+    fn token(
+        &self,
+        request: &Request<'_>,
+        part: &ServiceAccountTokenProjection,
+        mode: Option<i32>,
+        volume: &Path,
+    ) -> Result<File, VolumeError> {
+        let spec = request.pod.spec.as_ref();
+        let account = spec.and_then(|spec| spec.service_account_name.clone());
+        let wish = TokenWish {
+            account: account.unwrap_or_default(),
+            audience: part.audience.clone().unwrap_or_default(),
+            seconds: part.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
+        };
+        let present = || payload::present(volume, &part.path);
+        let token = self.tokens.get(&PodRef::of(request.pod), &wish, present);
+        let token = token
+            .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
+        Ok(File { content: token.into_bytes(), mode: mode_of(mode) })
+    }
+
     fn files(
         &self,
         request: &Request<'_>,
@@ -62,13 +94,8 @@ impl ProjectedDriver {
         if let Some(part) = &part.downward_api {
             return downward_api::files(request, part.items.as_deref().unwrap_or_default(), mode);
         }
-        let kind = if part.service_account_token.is_some() {
-            "projected serviceAccountToken"
-        } else if part.cluster_trust_bundle.is_some() {
-            "projected clusterTrustBundle"
-        } else {
-            "projected"
-        };
+        let is_bundle = part.cluster_trust_bundle.is_some();
+        let kind = if is_bundle { "projected clusterTrustBundle" } else { "projected" };
         Err(VolumeError::Unsupported(kind.to_owned()))
     }
 }

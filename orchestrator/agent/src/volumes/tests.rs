@@ -10,8 +10,11 @@ use serde_json::{Value, json};
 
 use super::{Published, PublishedVolumes, VolumeError, VolumeFolders, Volumes};
 use crate::fields::FieldFacts;
-use crate::interface::{ObjectReader, ServiceAddress};
+use crate::interface::{
+    BoxFuture, ObjectReader, PodRef, PodToken, ServiceAddress, TokenError, TokenSource, TokenWish,
+};
 use crate::mounts::{self, testing::in_own_mounts};
+use crate::tokens::Tokens;
 
 #[derive(Default)]
 struct Objects {
@@ -34,6 +37,19 @@ impl ObjectReader for Objects {
     }
 }
 
+/// These pods ask for none.
+struct NoTokens;
+
+impl TokenSource for NoTokens {
+    fn fetch<'a>(
+        &'a self,
+        _: &'a PodRef,
+        _: &'a TokenWish,
+    ) -> BoxFuture<'a, Result<PodToken, TokenError>> {
+        Box::pin(std::future::ready(Err(TokenError("there are none".to_owned()))))
+    }
+}
+
 /// The volumes of one pod on a node with one ConfigMap.
 struct Node {
     dir: tempfile::TempDir,
@@ -50,7 +66,8 @@ impl Node {
             VolumeFolders { pod: of("pod"), disk: of("pod/volumes"), memory: of("memory") };
         let objects = Arc::new(Objects { map: Mutex::new(Some(map)) });
         let reader: Arc<dyn ObjectReader> = objects.clone();
-        Self { dir, folders, objects, volumes: Volumes::new(&reader) }
+        let volumes = Volumes::new(&reader, &Arc::new(Tokens::new(Arc::new(NoTokens))));
+        Self { dir, folders, objects, volumes }
     }
 
     fn set_up(&self, pod: &Pod) -> Result<PublishedVolumes, String> {

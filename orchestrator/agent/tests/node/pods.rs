@@ -202,6 +202,54 @@ async fn missing_config_map_is_waited_for_and_its_files_follow_it() {
         .await;
 }
 
+#[test]
+fn token_of_a_pod_is_replaced_in_time_and_kept_while_there_is_no_other() {
+    let machine = Machine::new();
+    let data = json!({"ca.crt": "a certificate"});
+    machine.known(|known| {
+        known.token_life = Some(Duration::from_millis(500));
+        known.config_maps.insert("ca".to_owned(), data);
+    });
+    let sources =
+        json!([{"serviceAccountToken": {"path": "token"}}, {"configMap": {"name": "ca"}}]);
+    let pod = json!({
+        "serviceAccountName": "robot", "volumes": [{"name": "api", "projected": {"sources": sources}}],
+        "containers": [{"name": "main", "image": "i", "volumeMounts": [{"name": "api", "mountPath": "/api"}]}],
+    });
+    let file = machine.shim_dir("u").join("volumes/api/token");
+    let number = || -> u32 {
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        let (number, rest) = text.split_once(' ').unwrap_or(("0", ""));
+        assert!(rest.is_empty() || rest == "of robot for u", "{text}");
+        number.parse().expect("a number")
+    };
+    let (first, agent) = killable(&machine, None);
+    first.block_on(async {
+        agent.take(Change::Pod(machine.create("u", pod))).await;
+        machine.wait_running("u", "main", 0).await;
+        machine.wait("another token", |_| number() >= 2).await;
+        machine.known(|known| known.api_is_down = true);
+    });
+    first.shutdown_background();
+    let last = number();
+    let (second, agent) = killable(&machine, None);
+    second.block_on(async {
+        // The volume is prepared again before anything else is done for the pod.
+        let changed = || Change::ConfigMap { namespace: "ns".to_owned(), name: "ca".to_owned() };
+        agent.take(changed()).await;
+        assert_eq!(number(), last);
+        machine.known(|known| known.api_is_down = false);
+        let newer = async {
+            while number() <= last {
+                agent.take(changed()).await;
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), newer).await.expect("a new token");
+    });
+    second.shutdown_background();
+}
+
 #[tokio::test]
 async fn exec_passes_streams_and_returns_the_exit_code() {
     let machine = Machine::new();

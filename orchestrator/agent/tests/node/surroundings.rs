@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use podium_agent::{
     Agent, AgentConfig, AgentEnv, BoxFuture, Change, EventSink, ImageError, ImageStore,
-    NetworkError, ObjectReader, PodNetwork, PodRef, PulledImage, ServiceAddress, SinkError,
-    StatusSink,
+    NetworkError, ObjectReader, PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress,
+    SinkError, StatusSink, TokenError, TokenSource, TokenWish,
 };
 use podium_pod::{Occurrence, merge_status};
 use podium_types::k8s::api::core::v1::{ConfigMap, ContainerStatus, Pod, PodStatus, Secret};
@@ -28,6 +28,8 @@ pub(crate) struct Known {
     pub(crate) images: BTreeSet<String>,
     pub(crate) pull_error: Option<String>,
     pub(crate) api_is_down: bool,
+    pub(crate) tokens: usize,
+    pub(crate) token_life: Option<Duration>,
     pub(crate) writes: usize,
 }
 
@@ -74,7 +76,8 @@ impl Machine {
             statuses: around.clone(),
             events: around.clone(),
             network: around.clone(),
-            images: around,
+            images: around.clone(),
+            tokens: around,
             launcher: Arc::new(self.shims.clone()),
         };
         let agent = Agent::start(config, env).await.expect("an agent");
@@ -226,6 +229,25 @@ impl PodNetwork for Machine {
 
     fn withdrawn<'a>(&'a self, _pod: &'a PodRef) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
+    }
+}
+
+impl TokenSource for Machine {
+    fn fetch<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        wish: &'a TokenWish,
+    ) -> BoxFuture<'a, Result<PodToken, TokenError>> {
+        let token = self.known(|known| {
+            if known.api_is_down {
+                return Err(TokenError("no leader".to_owned()));
+            }
+            known.tokens += 1;
+            let text = format!("{} of {} for {}", known.tokens, wish.account, pod.uid);
+            let life = known.token_life.unwrap_or(Duration::from_secs(3600));
+            Ok(PodToken { text, life })
+        });
+        Box::pin(std::future::ready(token))
     }
 }
 

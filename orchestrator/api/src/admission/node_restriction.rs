@@ -16,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use futures::future::BoxFuture;
 use podium_store::View;
 use podium_types::kind::resources;
+use podium_types::node_scope::is_bound_to;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
@@ -57,6 +58,8 @@ impl Validating for NodeRestriction {
                 check_machine(node, review, object)
             } else if *resource == resources::LEASES {
                 check_lease(node, object)
+            } else if *resource == resources::SERVICE_ACCOUNTS {
+                check_token(node, review, object)
             } else {
                 Ok(())
             };
@@ -80,6 +83,43 @@ fn check_pod(node: &str, review: Review<'_>) -> Result<(), String> {
         }
         (Operation::Delete, false) => {
             Err("can only delete pods with spec.nodeName set to itself".into())
+        }
+    }
+}
+
+/// Only tokens of the node's own pods, as those ask for them: a node that was taken over is no more than its pods.
+fn check_token(node: &str, review: Review<'_>, request: &Value) -> Result<(), String> {
+    let bound = |field| object::str_at(request, &["spec", "boundObjectRef", field]);
+    let (name, uid) = (bound("name").unwrap_or_default(), bound("uid").unwrap_or_default());
+    if bound("kind") != Some("Pod") || name.is_empty() {
+        return Err("requested token not bound to a pod".into());
+    }
+    if uid.is_empty() {
+        return Err("requested token with a pod binding without a uid".into());
+    }
+    let key = ObjectKey::new(resources::PODS, review.namespace, name);
+    let pod = review.state.get(&key.storage_key());
+    let pod: Value = pod
+        .and_then(|record| serde_json::from_slice(&record.value).ok())
+        .filter(|pod| object::uid(pod) == uid)
+        .unwrap_or_default();
+    if !is_bound_to(&pod, node) {
+        return Err("requested token bound to a pod scheduled on a different node".into());
+    }
+    let volumes = object::list_at(&pod, &["spec", "volumes"]).iter();
+    let sources = volumes.flat_map(|it| object::list_at(it, &["projected", "sources"]));
+    let mut tokens = sources.filter_map(|it| it.get("serviceAccountToken"));
+    // Nobody in particular is the API.
+    let wanted = match object::list_at(request, &["spec", "audiences"]) {
+        [] => "",
+        [one] => one.as_str().unwrap_or_default(),
+        _ => return Err("may only request 0 or 1 audiences".into()),
+    };
+    let audience = |token| object::str_at(token, &["audience"]).unwrap_or_default();
+    match tokens.any(|token| audience(token) == wanted) {
+        true => Ok(()),
+        false => {
+            Err(format!("requested audience {wanted:?}, which is not found in pod spec volume"))
         }
     }
 }

@@ -1,18 +1,33 @@
-//! Pods that name no ServiceAccount run as `default`.
+//! Pods run as some ServiceAccount, `default` if they name none, and get what comes with it: a way to the API, and the Secrets for
+//! registries.
+//!
+//! The way is a volume with a token, the certificate of the API's authority and the pod's namespace, in each container at the place
+//! where client libraries look. Neither is added where the pod or its account does not want it, or where something else is mounted at
+//! the place. The node fetches the token and renews it.
 
 use futures::future::BoxFuture;
+use podium_store::View;
 use podium_types::kind::resources;
-use podium_types::object;
-use serde_json::Value;
+use podium_types::kinds::core::service_account::DEFAULT;
+use podium_types::{ObjectKey, object};
+use serde_json::{Map, Value, json};
 
 use super::{Mutating, Review};
 use crate::status::Status;
+use crate::tokens::{self, POD_SECONDS};
+
+/// Where clients in pods look for their token.
+const PLACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// Before what tells one of the volumes from others; who copies a pod copies its volume.
+const VOLUME_PREFIX: &str = "kube-api-access-";
+/// The same in all pods, so that those of a template stay alike.
+const VOLUME: &str = "kube-api-access-token";
 
 /// See the module.
 #[derive(Debug)]
-pub struct DefaultServiceAccount;
+pub struct ServiceAccounts;
 
-impl Mutating for DefaultServiceAccount {
+impl Mutating for ServiceAccounts {
     fn admit<'a>(
         &'a self,
         review: Review<'a>,
@@ -22,18 +37,94 @@ impl Mutating for DefaultServiceAccount {
             if !review.creates(&resources::PODS) {
                 return Ok(());
             }
-            let named = |field| {
-                object::str_at(pod, &["spec", field])
-                    .filter(|name| !name.is_empty())
-                    .map(str::to_owned)
+            let name = settle_name(pod);
+            let account = match account(review.state, review.namespace, &name) {
+                Some(account) => account,
+                // Every namespace gets it, some milliseconds after it is made.
+                None if name == DEFAULT => Value::Null,
+                None => {
+                    let why = format!(
+                        "error looking up service account {}/{name}: serviceaccount {name:?} not found",
+                        review.namespace
+                    );
+                    let pods = &review.resource.names;
+                    return Err(Status::forbidden(pods, object::name(pod), &why));
+                }
             };
-            // The second is the older name of the same field.
-            let account = named("serviceAccountName").or_else(|| named("serviceAccount"));
-            let account = Value::from(account.unwrap_or_else(|| "default".to_owned()));
+            let wanted = |object| object::at(object, &["automountServiceAccountToken"]).as_bool();
+            let is_wanted = wanted(&pod["spec"]).or(wanted(&account)).unwrap_or(true);
             let spec = object::child_mut(object::map_of(pod), "spec");
-            spec.insert("serviceAccountName".to_owned(), account.clone());
-            spec.insert("serviceAccount".to_owned(), account);
+            if is_wanted && tokens::are_given(review.state) {
+                give_access(spec);
+            }
+            let secrets = object::list_at(&account, &["imagePullSecrets"]);
+            let has = spec.get("imagePullSecrets").and_then(Value::as_array);
+            if has.is_none_or(Vec::is_empty) && !secrets.is_empty() {
+                spec.insert("imagePullSecrets".to_owned(), secrets.into());
+            }
             Ok(())
         })
     }
+}
+
+fn settle_name(pod: &mut Value) -> String {
+    let named = |field| object::str_at(pod, &["spec", field]).filter(|name| !name.is_empty());
+    // The second is the older name of the same field.
+    let name = named("serviceAccountName").or_else(|| named("serviceAccount"));
+    let name = name.unwrap_or(DEFAULT).to_owned();
+    let spec = object::child_mut(object::map_of(pod), "spec");
+    for field in ["serviceAccountName", "serviceAccount"] {
+        spec.insert(field.to_owned(), json!(name));
+    }
+    name
+}
+
+fn account(state: &View, namespace: &str, name: &str) -> Option<Value> {
+    let key = ObjectKey::new(resources::SERVICE_ACCOUNTS, namespace, name);
+    serde_json::from_slice(&state.get(&key.storage_key())?.value).ok()
+}
+
+fn give_access(spec: &mut Map<String, Value>) {
+    let volumes = spec.get("volumes").and_then(Value::as_array).into_iter().flatten();
+    let mut names = volumes.filter_map(|volume| object::str_at(volume, &["name"]));
+    let present = names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
+    let name = present.as_deref().unwrap_or(VOLUME);
+    let mut is_mounted = false;
+    for list in ["initContainers", "containers"] {
+        for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            let mounts = object::list_at(container, &["volumeMounts"]);
+            if mounts.iter().any(|mount| mount["mountPath"] == PLACE) {
+                continue;
+            }
+            let mount = json!({"name": name, "readOnly": true, "mountPath": PLACE});
+            push(object::map_of(container), "volumeMounts", mount);
+            is_mounted = true;
+        }
+    }
+    if is_mounted && present.is_none() {
+        push(spec, "volumes", volume());
+    }
+}
+
+fn push(map: &mut Map<String, Value>, field: &str, item: Value) {
+    let list = map.entry(field).or_insert_with(|| json!([]));
+    if let Some(list) = list.as_array_mut() {
+        list.push(item);
+    }
+}
+
+/// With all defaults: they have been set before.
+fn volume() -> Value {
+    let namespace = json!({"apiVersion": "v1", "fieldPath": "metadata.namespace"});
+    json!({
+        "name": VOLUME,
+        "projected": {
+            "defaultMode": 0o644,
+            "sources": [
+                {"serviceAccountToken": {"path": "token", "expirationSeconds": POD_SECONDS}},
+                {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
+                {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": namespace}]}},
+            ],
+        },
+    })
 }

@@ -1,8 +1,8 @@
 //! What a node may ask for: Kubernetes' Node authorizer.
 //!
-//! A node reads Services, EndpointSlices, Namespaces, ServiceAccounts, Nodes and Machines; the pods that are bound to it, and
+//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, Nodes and Machines; the pods that are bound to it, and
 //! the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease and the status
-//! of its pods, removes its pods, and makes Events and counts them up.
+//! of its pods, removes its pods, asks for their tokens, and makes Events and counts them up.
 //!
 //! A certificate outlives the machine that has it, and names are given again: who has proven which machine it is must still be
 //! the one of that name.
@@ -69,17 +69,22 @@ pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Res
     let reads = matches!(verb, "get" | "list" | "watch");
     let changes = matches!(verb, "update" | "patch");
     let only = |allowed: bool| if allowed { Ok(()) } else { Err(String::new()) };
+    // What a machine says on its console, and programs behind a proxy, are for people.
+    let is_object = matches!(asked.subresource, "" | "status");
     let resource = asked.resource.stored_as();
     if [resources::NODES, resources::MACHINES].contains(resource) {
-        // What a machine says on its console is for people.
-        let is_object = matches!(asked.subresource, "" | "status");
         return match changes && asked.name != node {
             true => Err(format!("node '{node}' may only change its own")),
             false => only(is_object && (reads || changes)),
         };
     }
-    if CLUSTER_WIDE.contains(resource) || *resource == resources::SERVICE_ACCOUNTS {
-        return only(reads);
+    if *resource == resources::SERVICE_ACCOUNTS {
+        // Whether the token is for a pod of the node is in the request.
+        let token = (asked.subresource, verb) == ("token", "create");
+        return only(token || (asked.subresource.is_empty() && reads));
+    }
+    if CLUSTER_WIDE.contains(resource) {
+        return only(is_object && reads);
     }
     if *resource == resources::LEASES && asked.namespace == namespace::NODE_LEASES {
         return match verb {
@@ -341,9 +346,12 @@ mod tests {
             ("get", "p/exec"),
             ("create", "p/attach"),
             ("get", "p/log"),
+            ("get", "p/proxy"),
         ] {
             assert!(!ask(verb, "Pod", path), "{verb} {path}");
         }
+        assert!(ask("get", "Service", "web") && !ask("get", "Service", "web/proxy"));
+        assert!(!ask("get", "Node", "n1/proxy"));
         assert!(!ask("create", "Deployment", ""));
     }
 
@@ -363,6 +371,8 @@ mod tests {
         for (verb, path) in [("get", "n1/log"), ("get", "n2/report"), ("create", "n1/image")] {
             assert!(!ask(verb, "Machine", path), "{verb} {path}");
         }
+        assert!(ask("create", "ServiceAccount", "default/token"));
+        assert!(!ask("create", "ServiceAccount", "") && !ask("get", "ServiceAccount", "a/token"));
         assert!(ask("update", "Lease", "n1") && ask("create", "Lease", ""));
         assert!(!ask("update", "Lease", "n2") && !ask("list", "Lease", ""));
     }

@@ -1,110 +1,128 @@
-//! The rules of a cluster without RBAC objects: administrators and our own parts may do everything, a node may do what
-//! its own work needs ([`super::node`]), everybody who is known may ask what they may do, and everybody whether the server lives.
+//! The rules of the cluster: administrators and our own parts may do everything, a node may do what its own work needs
+//! ([`super::node`]), and everybody what their roles allow ([`super::rbac`]).
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_store::View;
-use podium_types::kinds;
+use podium_types::kinds::rbac::rule::listed;
 
 use super::node::{self, Asked};
+use super::rbac::Roles;
 use super::{
     Attributes, Authorizer, Decision, INTERNAL, MASTERS, PathRule, ResourceRule, Rules, Subject,
     User,
 };
 
-/// Paths that anybody may read.
-const PUBLIC: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
-/// Paths that everybody who is known may read, with all below them.
-const DISCOVERY: [&str; 3] = ["/api", "/apis", "/openapi"];
-
 /// See the module.
 #[derive(Debug, Default)]
-pub struct ClusterRules;
+pub struct ClusterRules {
+    roles: Roles,
+}
 
 impl Authorizer for ClusterRules {
     fn authorize<'a>(&'a self, request: Attributes<'a>, state: View) -> BoxFuture<'a, Decision> {
-        Box::pin(async move { decide(request, &state) })
+        ready(self.decide(request, &state)).boxed()
     }
 
-    fn rules(&self, user: &User, _: &str) -> Rules {
-        let on_paths = |paths: Vec<String>, verb| PathRule { verbs: vec![verb], paths };
+    fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
+        let all = || vec!["*".to_owned()];
         if may_everything(user) {
-            let all = vec!["*"];
-            let resources =
-                ResourceRule { verbs: all.clone(), api_groups: all.clone(), resources: all };
+            let on_objects = ResourceRule {
+                verbs: all(),
+                api_groups: all(),
+                resources: all(),
+                resource_names: Vec::new(),
+            };
             return Rules {
-                resource_rules: vec![resources],
-                non_resource_rules: vec![on_paths(vec!["*".to_owned()], "*")],
+                resource_rules: vec![on_objects],
+                non_resource_rules: vec![PathRule { verbs: all(), paths: all() }],
                 ..Rules::default()
             };
         }
-        let mut rules = Rules::default();
-        let mut paths: Vec<&str> = PUBLIC.to_vec();
-        if !user.is_anonymous() {
-            paths.extend(DISCOVERY);
-            let questions = kinds::served().iter().filter(|it| it.definition.question.is_some());
-            rules.resource_rules.extend(questions.map(|it| ResourceRule {
-                verbs: vec!["create"],
-                api_groups: vec![&it.names.group],
-                resources: vec![&it.names.resource],
-            }));
+        let (held, missing) = self.roles.rules_of(user, namespace, state);
+        let mut rules = Rules { evaluation_error: missing.join(", "), ..Rules::default() };
+        for rule in held {
+            let of = |part| listed(part).to_vec();
+            if listed(&rule.resources).is_empty() {
+                let (paths, verbs) = (of(&rule.non_resource_urls), rule.verbs);
+                rules.non_resource_rules.push(PathRule { verbs, paths });
+            } else {
+                rules.resource_rules.push(ResourceRule {
+                    api_groups: of(&rule.api_groups),
+                    resources: of(&rule.resources),
+                    resource_names: of(&rule.resource_names),
+                    verbs: rule.verbs,
+                });
+            }
         }
-        let paths = paths.into_iter().flat_map(|path| [path.to_owned(), format!("{path}/*")]);
-        rules.non_resource_rules.push(on_paths(paths.collect(), "get"));
+        rules.incomplete = !missing.is_empty();
         if user.as_node().is_some() {
             rules.incomplete = true;
-            rules.evaluation_error = "what a node may do depends on its pods";
+            rules.evaluation_error = "what a node may do depends on its pods".to_owned();
         }
         rules
     }
 }
 
-fn may_everything(user: &User) -> bool {
-    user.is_in(MASTERS) || user.is_in(INTERNAL)
+impl ClusterRules {
+    fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
+        if may_everything(request.user) {
+            return Decision::Allow;
+        }
+        let reason = match decide_for_node(request, state) {
+            Some(Verdict::Allowed) => return Decision::Allow,
+            Some(Verdict::Unknown(reason)) => return Decision::Deny(reason),
+            Some(Verdict::Refused(reason)) => reason,
+            None => String::new(),
+        };
+        match self.roles.decide(request, state) {
+            Decision::Deny(_) if !reason.is_empty() => Decision::Deny(reason),
+            decision => decision,
+        }
+    }
 }
 
-fn decide(request: Attributes<'_>, state: &View) -> Decision {
-    let user = request.user;
-    if may_everything(user) {
-        return Decision::Allow;
+/// What a node's work says of a request.
+enum Verdict {
+    Allowed,
+    /// Its work does not need it; a role may allow it.
+    Refused(String),
+    /// Whoever asks is not the node.
+    Unknown(String),
+}
+
+/// `None` if it is no node that asks for objects.
+fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
+    let node = request.user.as_node()?;
+    let Subject::Object { resource, subresource, namespace, name } = request.subject else {
+        return None;
+    };
+    if let Err(reason) = node::is_present(node, request.user.uid.as_deref(), state) {
+        return Some(Verdict::Unknown(reason));
     }
-    match request.subject {
-        Subject::Path(path) => {
-            let below = |root: &str| {
-                path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-            };
-            let allowed = request.verb == "get"
-                && (PUBLIC.into_iter().any(below)
-                    || (!user.is_anonymous() && DISCOVERY.into_iter().any(below)));
-            if allowed { Decision::Allow } else { Decision::Deny(String::new()) }
-        }
-        Subject::Object { resource, .. } if resource.definition.question.is_some() => {
-            let allowed = request.verb == "create" && !user.is_anonymous();
-            if allowed { Decision::Allow } else { Decision::Deny(String::new()) }
-        }
-        Subject::Object { resource, subresource, namespace, name } => {
-            let Some(node) = user.as_node() else { return Decision::Deny(String::new()) };
-            let fields = request.fields;
-            let asked = Asked { resource, subresource, namespace, name, fields };
-            let uid = user.uid.as_deref();
-            let present = node::is_present(node, uid, state);
-            match present.and_then(|()| node::may(node, request.verb, asked, state)) {
-                Ok(()) => Decision::Allow,
-                Err(reason) => Decision::Deny(reason),
-            }
-        }
-    }
+    let asked = Asked { resource, subresource, namespace, name, fields: request.fields };
+    Some(match node::may(node, request.verb, asked, state) {
+        Ok(()) => Verdict::Allowed,
+        Err(reason) => Verdict::Refused(reason),
+    })
+}
+
+/// Those whose rights no object says, and none can take away.
+pub(crate) fn may_everything(user: &User) -> bool {
+    user.is_in(MASTERS) || user.is_in(INTERNAL)
 }
 
 #[cfg(test)]
 mod tests {
     use podium_store::{EphemeralStore, StoreHandle};
     use podium_types::kind::resources;
+    use podium_types::kinds;
 
     use super::*;
 
     fn allowed(user: &User, verb: &str, subject: Subject<'_>) -> bool {
         let state = EphemeralStore::default().local();
-        decide(Attributes { user, verb, subject, fields: "" }, &state) == Decision::Allow
+        let request = Attributes { user, verb, subject, fields: "" };
+        ClusterRules::default().decide(request, &state) == Decision::Allow
     }
 
     fn pods(user: &User, verb: &str) -> bool {

@@ -29,7 +29,7 @@ pub(super) enum Over {
 
 /// See the module.
 pub(super) struct Activity {
-    idle: Duration,
+    idle: Mutex<Duration>,
     stall: Duration,
     state: Mutex<State>,
 }
@@ -51,7 +51,17 @@ pub(super) struct UnderWay {
 impl Activity {
     pub(super) fn new(idle: Duration, stall: Duration) -> Arc<Self> {
         let state = State { quiet_since: Instant::now(), begun: 0, requests: BTreeMap::new() };
-        Arc::new(Self { idle, stall, state: Mutex::new(state) })
+        Arc::new(Self { idle: Mutex::new(idle), stall, state: Mutex::new(state) })
+    }
+
+    /// Lets the connection be idle for so long from now on.
+    pub(super) fn allow(&self, idle: Duration) {
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle;
+    }
+
+    /// How many requests are under way.
+    pub(super) fn under_way(&self) -> usize {
+        self.lock().requests.len()
     }
 
     pub(super) fn begin(self: &Arc<Self>) -> UnderWay {
@@ -65,7 +75,8 @@ impl Activity {
     /// Returns when the connection is good for nothing any more.
     pub(super) async fn over(&self) -> Over {
         loop {
-            let look = self.lock().look(Instant::now(), self.idle, self.stall);
+            let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let look = self.lock().look(Instant::now(), idle, self.stall);
             match look {
                 Ok(again) => sleep_until(again).await,
                 Err(over) => return over,

@@ -1,12 +1,16 @@
-//! What strangers cost is done aside, on one thread of its own: handshakes above all, and the answers to those who stay strangers.
+//! What strangers cost is done aside, on one thread of its own: handshakes and tokens above all, and the answers to those who stay strangers.
 //!
 //! A handshake takes the processor longer than most requests. However many there are in a second, members' requests do not wait
 //! behind them, and strangers never take more than one processor. Among themselves they take turns, and how many are in the line is
 //! bounded (`clients`), so a member that comes has soon proven itself.
 
+use std::future::pending;
 use std::io;
 
+use futures::future::{Either, select};
+use hyper::rt::Executor;
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// The thread; it ends with this. `None` if there could not be one.
@@ -33,6 +37,44 @@ impl Drop for Aside {
             // Waiting for it is not allowed where this is dropped.
             own.shutdown_background();
         }
+    }
+}
+
+/// Serves a connection there until it has proven something, and here from then on.
+pub(super) async fn serve(
+    thread: &Handle,
+    connection: impl Future<Output = ()> + Send + 'static,
+    mut proven: watch::Receiver<bool>,
+) {
+    let beginning = async move {
+        let known = async {
+            if proven.wait_for(|proven| *proven).await.is_err() {
+                // It ends by itself.
+                pending::<()>().await;
+            }
+        };
+        match select(Box::pin(connection), Box::pin(known)).await {
+            Either::Left(_) => None,
+            Either::Right(((), connection)) => Some(connection),
+        }
+    };
+    if let Some(connection) = run(thread, beginning).await.flatten() {
+        connection.await;
+    }
+}
+
+/// Begins the requests of an HTTP/2 connection, each a task of its own: with the connection, until it has proven something.
+#[derive(Clone)]
+pub(super) struct Beginner {
+    /// Where everybody is served who is known.
+    pub(super) home: Handle,
+    pub(super) proven: watch::Receiver<bool>,
+}
+
+impl<Work: Future<Output = ()> + Send + 'static> Executor<Work> for Beginner {
+    fn execute(&self, work: Work) {
+        let is_known = *self.proven.borrow();
+        drop(if is_known { self.home.spawn(work) } else { tokio::spawn(work) });
     }
 }
 

@@ -5,16 +5,18 @@ use http::HeaderMap;
 use http::header::CONTENT_TYPE;
 use podium_types::Kind;
 use podium_types::schema::{ProtobufError, read_protobuf};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::patch::Patch;
-use crate::pipeline::Input;
+use crate::pipeline::{FieldValidation, Input};
 use crate::status::Status;
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const OBJECTS: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 const CUSTOM_OBJECTS: &str = "application/json, application/yaml";
-const PATCHES: &str = "application/json-patch+json, application/merge-patch+json, application/strategic-merge-patch+json";
+const PATCHES: &str = "application/json-patch+json, application/merge-patch+json, application/strategic-merge-patch+json, application/apply-patch+yaml";
+const APPLIED: &str = "application/apply-patch+yaml";
 
 /// The media type of the body, without parameters; empty if there is none.
 fn media_type(headers: &HeaderMap) -> String {
@@ -57,6 +59,40 @@ pub(super) fn patch(headers: &HeaderMap, body: &Bytes, strategic: bool) -> Resul
         _ => return Err(Status::unsupported_media_type(PATCHES)),
     };
     patch.map_err(|error| Status::bad_request(error.to_string()))
+}
+
+/// Whether the body is an object to be applied.
+pub(super) fn is_applied(headers: &HeaderMap) -> bool {
+    media_type(headers) == APPLIED
+}
+
+/// The object to be applied in a body, which may be JSON: that is YAML too. A field that YAML has twice is an error, or a warning.
+pub(super) fn applied(
+    body: &Bytes,
+    validation: FieldValidation,
+) -> Result<(Input, Option<String>), Status> {
+    if serde_json::from_slice::<IgnoredAny>(body).is_ok() {
+        return Ok((Input::Json(body.clone()), None));
+    }
+    let refused = match yaml(body) {
+        Ok(object) => return Ok((Input::Object(object), None)),
+        Err(refused) => refused,
+    };
+    let options = serde_saphyr::options! {
+        strict_booleans: true,
+        duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
+    };
+    let Ok(object) = serde_saphyr::from_slice_with_options(body, options) else {
+        return Err(refused);
+    };
+    match validation {
+        FieldValidation::Strict => {
+            let why = refused.message;
+            Err(Status::bad_request(format!("error strict decoding patch: {why}")))
+        }
+        FieldValidation::Warn => Ok((Input::Object(object), Some(refused.message))),
+        FieldValidation::Ignore => Ok((Input::Object(object), None)),
+    }
 }
 
 fn json(body: &Bytes) -> Result<Value, Status> {

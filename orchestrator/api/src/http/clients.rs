@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!  a connection ──► arrive ── TLS, a certificate ──► identify ──► Client ──► take, for each request
-//!                     │                                 │
-//!                     └─ may have to make room          └─ has its class's own places from here, if it is known
+//!                     │                                 │              ▲
+//!                     └─ may have to make room          │              └── known, place ── a token (`guest`)
+//!                                                       └─ has its class's own places from here, if it is known
 //! ```
 
 use std::convert::Infallible;
@@ -37,7 +38,7 @@ struct Class {
 
 /// A connection of somebody who has proven nothing.
 pub(super) struct Arrival {
-    address: IpAddr,
+    pub(super) address: IpAddr,
     place: Place<Closer>,
     displaced: oneshot::Receiver<Infallible>,
 }
@@ -93,7 +94,7 @@ impl Clients {
         arrival: Arrival,
         user: User,
     ) -> Option<(Client, Held, Displaced)> {
-        let Some(class) = self.class(&user) else {
+        if user.is_anonymous() {
             let name = source(arrival.address).to_string();
             let (allowance, memory) = (self.limits.strangers, self.strangers_memory.clone());
             let client = Client { user, allowance, memory, name };
@@ -102,10 +103,22 @@ impl Clients {
                 Held::Stranger(arrival.place),
                 Displaced(Some(arrival.displaced)),
             ));
-        };
+        }
+        let client = self.known(user)?;
+        let place = self.place(&client)?;
+        Some((client, Held::Known(place), Displaced(None)))
+    }
+
+    /// Somebody who has proven who they are, however that was; `None` for a stranger.
+    pub(super) fn known(&self, user: User) -> Option<Client> {
+        let class = self.class(&user)?;
         let (allowance, memory, name) = (class.allowance, class.memory.clone(), user.name.clone());
-        let place = class.connections.take(name.clone(), 1)?;
-        Some((Client { user, allowance, memory, name }, Held::Known(place), Displaced(None)))
+        Some(Client { user, allowance, memory, name })
+    }
+
+    /// A place for a connection of somebody who is known; `None` if they, or their class, have too many.
+    pub(super) fn place(&self, client: &Client) -> Option<Share<String>> {
+        self.class(&client.user)?.connections.take(client.name.clone(), 1)
     }
 
     /// Closes a stranger's connection, as there are no descriptors; `false` if there is none.
@@ -143,8 +156,11 @@ impl Displaced {
     /// Returns when the connection has to make room.
     pub(super) async fn wait(&mut self) {
         match &mut self.0 {
-            // Nothing is ever sent.
-            Some(displaced) => drop(displaced.await),
+            Some(displaced) => {
+                // Nothing is ever sent.
+                let _ = displaced.await;
+                self.0 = None;
+            }
             None => std::future::pending().await,
         }
     }

@@ -1,15 +1,14 @@
 //! What there is: the registry, in the two forms that clients ask for.
 
-use http::header::{ETAG, IF_NONE_MATCH, VARY};
+use http::header::{ETAG, VARY};
 use http::{HeaderMap, HeaderValue};
 use podium_types::Resource;
 use podium_types::kind::Name;
 use podium_types::resource::{Action, Subresource, Verb};
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use super::Context;
-use super::negotiate::accepted;
+use super::negotiate::{self, Accepted, Encoding, accepted, encoding_of};
 use super::reply::{self, Reply};
 use super::route::Route;
 use crate::registry::Resources;
@@ -21,8 +20,19 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 pub(super) fn root(resources: &Resources) -> Reply {
     let groups = resources.group_versions().into_iter().filter(|(group, _)| !group.is_empty());
     let groups = groups.map(|(group, version)| format!("/apis/{group}/{version}"));
-    let fixed =
-        ["/api", "/api/v1", "/apis", "/healthz", "/livez", "/openapi/v3", "/readyz", "/version"];
+    let fixed = [
+        "/.well-known/openid-configuration",
+        "/api",
+        "/api/v1",
+        "/apis",
+        "/healthz",
+        "/livez",
+        "/openapi/v2",
+        "/openapi/v3",
+        "/openid/v1/jwks",
+        "/readyz",
+        "/version",
+    ];
     let mut paths: Vec<String> = fixed.into_iter().map(str::to_owned).chain(groups).collect();
     paths.sort();
     reply::json(&json!({"paths": paths}))
@@ -30,10 +40,10 @@ pub(super) fn root(resources: &Resources) -> Reply {
 
 pub(super) fn answer(route: &Route, context: &Context<'_>) -> Result<Reply, Status> {
     let (headers, resources) = (context.headers, context.resources);
-    let aggregated = aggregated(headers);
+    let form = Form::of(headers, matches!(route, Route::Api | Route::Apis))?;
     let value = match route {
-        Route::Api if aggregated => group_list(resources, str::is_empty),
-        Route::Apis if aggregated => group_list(resources, |group| !group.is_empty()),
+        Route::Api if form == Form::Aggregated => group_list(resources, str::is_empty),
+        Route::Apis if form == Form::Aggregated => group_list(resources, |group| !group.is_empty()),
         Route::Api => {
             json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})
         }
@@ -54,40 +64,46 @@ pub(super) fn answer(route: &Route, context: &Context<'_>) -> Result<Reply, Stat
         Route::GroupVersion(group, version) => resource_list(resources, group, version),
         _ => return Err(Status::no_such_resource()),
     };
-    let combined = aggregated && matches!(route, Route::Api | Route::Apis);
-    Ok(tagged(&value, combined, headers))
-}
-
-/// Whether the client would rather have the aggregated form than plain JSON.
-fn aggregated(headers: &HeaderMap) -> bool {
-    let first = accepted(headers).find(|entry| {
-        let wanted = entry.parameter("as") == Some("APIGroupDiscoveryList")
-            && entry.parameter("g") == Some("apidiscovery.k8s.io")
-            && entry.parameter("v") == Some("v2");
-        let plain = entry.parameter("as").is_none()
-            && entry.media_type != "application/vnd.kubernetes.protobuf";
-        entry.media_type == "application/json" && wanted || plain
-    });
-    first.is_some_and(|entry| entry.parameter("as").is_some())
-}
-
-fn tagged(value: &Value, aggregated: bool, headers: &HeaderMap) -> Reply {
     let text = value.to_string();
-    let digest = Sha256::digest(text.as_bytes());
-    let tag: String = digest.iter().map(|byte| format!("{byte:02X}")).collect();
-    let tag = HeaderValue::from_str(&format!("\"{tag}\"")).ok();
-    let known = tag.is_some() && headers.get(IF_NONE_MATCH) == tag.as_ref();
-    let mut reply = if known {
-        reply::empty(304)
-    } else {
-        let form = if aggregated { AGGREGATED } else { "application/json" };
-        reply::bytes(HeaderValue::from_static(form), text)
+    let tag = reply::tag(format!("{form:?}{text}").as_bytes());
+    let mut reply = match form {
+        _ if reply::is_known(headers, &tag) => reply::empty(304),
+        Form::Aggregated => reply::bytes(HeaderValue::from_static(AGGREGATED), text),
+        Form::Legacy(Encoding::Json) => reply::json_bytes(200, text.into()),
+        Form::Legacy(encoding) => reply::value(200, encoding, &value),
     };
-    if let Some(tag) = tag {
-        reply.headers_mut().insert(ETAG, tag);
+    reply.headers_mut().extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
+    Ok(reply)
+}
+
+/// In which form clients want to know what there is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// All resources of all groups at once.
+    Aggregated,
+    /// A list of groups, and one of resources for each version of them.
+    Legacy(Encoding),
+}
+
+impl Form {
+    /// The first that the client takes and that there is. Older versions of the aggregated form are none.
+    fn of(headers: &HeaderMap, can_aggregate: bool) -> Result<Self, Status> {
+        let aggregated = |entry: &Accepted<'_>| {
+            entry.media_type == "application/json"
+                && entry.parameter("as") == Some("APIGroupDiscoveryList")
+                && entry.parameter("g") == Some("apidiscovery.k8s.io")
+                && entry.parameter("v") == Some("v2")
+        };
+        let found = accepted(headers).find(|entry| {
+            can_aggregate && aggregated(entry)
+                || entry.parameter("as").is_none() && encoding_of(entry).is_some()
+        });
+        match found {
+            Some(entry) if entry.parameter("as").is_some() => Ok(Self::Aggregated),
+            Some(entry) => Ok(Self::Legacy(encoding_of(&entry).unwrap_or(Encoding::Json))),
+            None => Ok(Self::Legacy(negotiate::form(headers, false)?.encoding)),
+        }
     }
-    reply.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
-    reply
 }
 
 fn groups(resources: &Resources) -> Vec<&str> {
@@ -161,20 +177,25 @@ fn lists_of(row: &Resource) -> [(&'static str, &Vec<Name>); 2] {
     [("shortNames", &names.short), ("categories", &names.categories)]
 }
 
-/// The streams of a pod have kinds of options, which nobody sends.
+/// Streams and proxies have kinds of options, which nobody sends.
 fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
     match part.action {
         Action::Exec => "PodExecOptions",
         Action::Attach => "PodAttachOptions",
         Action::PortForward => "PodPortForwardOptions",
+        Action::PodProxy => "PodProxyOptions",
+        Action::ServiceProxy => "ServiceProxyOptions",
+        Action::NodeProxy => "NodeProxyOptions",
         Action::Part
         | Action::Log
         | Action::Scale
         | Action::Bind
         | Action::Evict
+        | Action::IssueToken
         | Action::MachineLog
         | Action::MachineReport
-        | Action::MachineImage => &part.kind.as_ref().unwrap_or(&row.kind).name,
+        | Action::MachineImage
+        | Action::PersonCertificate => &part.kind.as_ref().unwrap_or(&row.kind).name,
     }
 }
 
@@ -211,4 +232,49 @@ fn resource_list(served: &Resources, group: &str, version: &str) -> Value {
     }
     let name = if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") };
     json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": resources})
+}
+
+#[cfg(test)]
+mod tests {
+    use http::header::ACCEPT;
+
+    use super::*;
+
+    #[test]
+    fn the_first_form_of_those_that_there_are_wins() {
+        let of = |accept: &str, can_aggregate| {
+            let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
+            Form::of(&headers, can_aggregate).map_err(|status| status.code)
+        };
+        let (v2, v2beta1) = (
+            "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
+            "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList",
+        );
+        let json = Ok(Form::Legacy(Encoding::Json));
+        for accept in [
+            format!("{v2},application/json"),
+            format!("{v2}, {v2beta1}, application/json"),
+            format!("{v2beta1},{v2},application/json"),
+            "application/json;as=APIGroupDiscoveryList;v=v2;g=apidiscovery.k8s.io".to_owned(),
+        ] {
+            assert_eq!(of(&accept, true), Ok(Form::Aggregated), "{accept}");
+        }
+        for accept in [
+            format!("{v2beta1},application/json"),
+            format!("application/json,{v2}"),
+            "*/*".to_owned(),
+            "application/vnd.kubernetes.protobuf, application/json".to_owned(),
+        ] {
+            assert_eq!(of(&accept, true), json, "{accept}");
+        }
+        assert_eq!(of("application/yaml", true), Ok(Form::Legacy(Encoding::Yaml)));
+        assert_eq!(of(&format!("{v2},application/json"), false), json);
+        for accept in [v2beta1, "text/html", "application/vnd.kubernetes.protobuf"] {
+            assert_eq!(of(accept, true), Err(406), "{accept}");
+        }
+        assert_eq!(
+            Form::of(&HeaderMap::new(), true),
+            json.map_err(|_: u16| Status::unauthorized())
+        );
+    }
 }

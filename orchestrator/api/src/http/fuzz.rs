@@ -1,4 +1,4 @@
-//! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of clients. None may panic, or take long.
+//! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of clients, and of pods. None may panic, or take long.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
@@ -8,7 +8,7 @@ use podium_types::selector::{FieldSelector, LabelSelector};
 
 use super::query::Query;
 use super::route::Route;
-use super::{body, spdy};
+use super::{body, proxy, spdy};
 use crate::pipeline::Input;
 use crate::pipeline::decode::decode;
 use crate::registry::Resources;
@@ -69,4 +69,10 @@ pub fn address(bytes: &[u8]) {
 pub fn spdy(bytes: &[u8]) {
     let (first, second) = bytes.split_at(bytes.len() / 2);
     spdy::read_all(&[first, second]);
+}
+
+/// A page that a pod sends through the proxy, in two pieces.
+pub fn page(bytes: &[u8]) {
+    let (first, second) = bytes.split_at(bytes.len() / 2);
+    proxy::page::pass(&[first, second]);
 }

@@ -1,7 +1,7 @@
 //! How much of this server its clients may take: all numbers, and what they are reckoned from.
 //!
 //! A voter has to serve with 512 MiB, of which its store and the system take some 200. What all clients together can make it hold
-//! is below 140 MiB, and strangers can make it hold less than 20 of them:
+//! is below 140 MiB, and strangers can make it hold less than 21 of them:
 //!
 //! | who | connections | memory |
 //! |---|---|---|
@@ -32,6 +32,12 @@ pub(super) const REQUEST_BYTES: usize = 64 * 1024;
 pub(super) const UNSENT_BYTES: usize = 32 * 1024;
 /// What one HTTP/2 stream, and one connection, may send ahead of being read.
 pub(super) const WINDOW_BYTES: u32 = 64 * 1024;
+/// Requests at a time on an HTTP/2 connection without a certificate. Its client may show a token with the first of them, and has to be told
+/// before; those beyond [`Allowance::streams`] of a stranger are refused unheard, and take next to nothing.
+pub(super) const NEWCOMER_STREAMS: u32 = 64;
+/// What such a one takes until the client has read that it is refused.
+#[cfg(test)]
+const REFUSED_STREAM_BYTES: usize = 1024;
 /// Streams that a client opens and takes back before they were looked at (CVE-2023-44487); honest ones do it to a few.
 pub(super) const RESETS_MAX: usize = 20;
 /// Streams that this server had to reset, for errors of the client.
@@ -46,7 +52,7 @@ pub(super) const CLOSING_TIME: Duration = Duration::from_secs(5);
 pub struct Limits {
     /// Who has not proven anything, yet or ever.
     pub strangers: Allowance,
-    /// Who has a certificate of the cluster and is none of the others.
+    /// Who has a certificate of the cluster or a token, and is none of the others.
     pub users: Allowance,
     /// Nodes.
     pub nodes: Allowance,
@@ -75,6 +81,14 @@ pub struct Allowance {
     pub head_bytes: u32,
     /// A connection without a request for so long is closed, whether nothing comes or a head that does not end.
     pub idle: Duration,
+}
+
+impl Limits {
+    /// What a connection is told that has no certificate: it may turn out to be a user's. Less counts as long as it is a stranger's.
+    pub(super) fn newcomer(&self) -> Allowance {
+        let idle = self.users.idle.max(self.strangers.idle);
+        Allowance { streams: NEWCOMER_STREAMS, idle, ..self.strangers }
+    }
 }
 
 impl Default for Limits {
@@ -138,6 +152,7 @@ mod tests {
         assert!(memory < 140 * MIB, "{memory}");
         // A TLS session with its buffers takes some 100 kB at most.
         let heads = strangers.head_bytes as usize + 100 * 1024;
-        assert!(strangers.memory_bytes.all + strangers.connections.all * heads < 20 * MIB);
+        let heads = heads + NEWCOMER_STREAMS as usize * REFUSED_STREAM_BYTES;
+        assert!(strangers.memory_bytes.all + strangers.connections.all * heads < 21 * MIB);
     }
 }

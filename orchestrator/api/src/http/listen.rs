@@ -2,19 +2,21 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::{Either, ready};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulConnection;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls;
@@ -24,15 +26,16 @@ use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::server::ResolvesServerCert;
 
-use super::activity::{Activity, Answer, Over};
-use super::aside::{self, Aside};
-use super::clients::{Arrival, Client, Clients, Displaced};
+use super::activity::{Activity, Answer, Over, UnderWay};
+use super::aside::{self, Aside, Beginner};
+use super::clients::{Arrival, Clients, Displaced};
+use super::guest::{Guest, Sender};
 use super::limits::{
     ALIVE_INTERVAL, Allowance, CLOSING_TIME, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
 };
 use super::socket::Socket;
 use super::watching::closed;
-use super::{Server, receive, reply};
+use super::{Server, dismissal, receive, reply};
 use crate::auth::User;
 use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier, user_of};
 use crate::status::Status;
@@ -146,9 +149,13 @@ async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
     let shaken = aside::run(&door.aside, shaking).await.flatten();
     let Some((stream, user, arrival)) = shaken else { return };
     let (server, is_stranger) = (Arc::clone(&door.server), user.is_anonymous());
-    let serving = async move { connection(stream, user, arrival, &server).await };
+    let (proven, begins_known) = watch::channel(false);
+    let beginner = Beginner { home: Handle::current(), proven: begins_known.clone() };
+    let serving = async move {
+        connection(stream, (user, arrival), &server, (proven, beginner)).await;
+    };
     if is_stranger {
-        aside::run(&door.aside, serving).await;
+        aside::serve(&door.aside, serving, begins_known).await;
     } else {
         serving.await;
     }
@@ -192,34 +199,50 @@ async fn handshake(
 /// Answers requests until the connection ends, or is over.
 async fn connection(
     stream: TlsStream<TcpStream>,
-    user: User,
-    arrival: Arrival,
+    (user, arrival): (User, Arrival),
     server: &Arc<Server>,
+    (proven, beginner): (watch::Sender<bool>, Beginner),
 ) {
-    let name = user.name.clone();
+    let (name, address) = (user.name.clone(), arrival.address);
+    let dismissal = dismissal::of(&user, server.pipeline.store());
     let Some((client, held, mut displaced)) = server.clients.identify(arrival, user) else {
         return tracing::debug!(user = name, "has too many connections, or its kind has");
     };
     let limits = &server.clients.limits;
     let activity = Activity::new(client.allowance.idle, limits.stall);
-    let builder = http(&client.allowance);
-    let client = Arc::new(client);
-    let service = service_fn(|request| {
-        let (server, client) = (Arc::clone(server), Arc::clone(&client));
-        let activity = Arc::clone(&activity);
-        async move { Ok::<_, Infallible>(answer(&server, &client, &activity, request).await) }
+    let is_stranger = client.user.is_anonymous();
+    let builder = http(&if is_stranger { limits.newcomer() } else { client.allowance }, beginner);
+    let held = Arc::new(Mutex::new(held));
+    let guest = Arc::new(Guest::new(client, Arc::clone(&activity), &held, proven));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
+        let under_way = activity.begin();
+        let sender = guest.sender(&server, request.headers());
+        if guest.is_greedy(&server, &sender) {
+            // Nothing is kept of it, and its task is small.
+            drop(request);
+            let busy =
+                reply::status(&Status::busy()).map(|body| Answer::new(body, under_way, None));
+            return Either::Left(ready(Ok::<_, Infallible>(busy)));
+        }
+        // For those to whom it is passed on.
+        request.extensions_mut().insert(address);
+        let answering =
+            async move { Ok(answer(&server, &guest, sender, under_way, request).await) };
+        Either::Right(Box::pin(answering))
     });
-    let socket = TokioIo::new(Socket::new(stream, held));
+    let socket = TokioIo::new(Socket::new(stream, held, dismissal.clone()));
     let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(socket, service));
     let mut closing = server.closing.subscribe();
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
-        () = displaced.wait() => return tracing::debug!("a stranger made room for others"),
+        () = guest.displaced(&mut displaced) => return tracing::debug!("a stranger made room for others"),
+        () = dismissal => return tracing::debug!(user = name, "is no user any more"),
         over = activity.over() => match over {
-            Over::Idle => close(connection, &mut displaced).await,
+            Over::Idle => close(connection, &guest, &mut displaced).await,
             Over::Stalled => return tracing::debug!(user = name, "does not take its answers"),
         },
-        () = closed(&mut closing) => close(connection, &mut displaced).await,
+        () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
     };
     if let Err(error) = ended {
         tracing::debug!(error, "a connection ended");
@@ -229,18 +252,19 @@ async fn connection(
 /// Takes no more requests, and gives those under way a little time.
 async fn close<Connection: GracefulConnection>(
     mut connection: std::pin::Pin<&mut Connection>,
+    guest: &Guest,
     displaced: &mut Displaced,
 ) -> Result<(), Connection::Error> {
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         ended = timeout(CLOSING_TIME, connection) => ended.unwrap_or(Ok(())),
-        () = displaced.wait() => Ok(()),
+        () = guest.displaced(displaced) => Ok(()),
     }
 }
 
 /// HTTP as far as one class of clients may use it.
-fn http(allowance: &Allowance) -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+fn http(allowance: &Allowance, beginner: Beginner) -> auto::Builder<Beginner> {
+    let mut builder = auto::Builder::new(beginner);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -264,18 +288,26 @@ fn http(allowance: &Allowance) -> auto::Builder<TokioExecutor> {
 /// Answers one request, if its client has not too much under way.
 async fn answer(
     server: &Server,
-    client: &Client,
-    activity: &Arc<Activity>,
+    guest: &Guest,
+    sender: Sender,
+    under_way: UnderWay,
     request: Request<Incoming>,
 ) -> Response<Answer> {
-    let under_way = activity.begin();
-    let memory = client.take();
-    let reply = match &memory {
-        Some(memory) => server.handle(request, &client.user, memory).await,
-        None => {
+    let asks = match sender {
+        Sender::Certain(asks) => asks,
+        Sender::Doubtful(shown) => guest.ask_again(server, &shown).await,
+    };
+    if guest.is_fresh() {
+        // The connection leaves the strangers' thread before anything is done for it.
+        yield_now().await;
+    }
+    let client = Arc::clone(asks.as_ref().unwrap_or(guest.client()));
+    let (reply, memory) = match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
+        Ok(memory) => (server.handle(request, &client.user, &memory).await, Some(memory)),
+        Err(status) => {
             let time = server.clients.limits.refused_body;
             receive::discard(request.into_body(), &client.user, time).await;
-            reply::status(&Status::busy())
+            (reply::status(&status), None)
         }
     };
     reply.map(|body| Answer::new(body, under_way, memory))

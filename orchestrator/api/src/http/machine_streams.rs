@@ -39,23 +39,34 @@ impl Server {
             return Err(Status::method_not_allowed_on_path());
         }
         self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
-        let machines = self.machines.get();
-        let nobody = || Status::service_unavailable("this server reaches no machines");
-        let machines = &**machines.ok_or_else(nobody)?;
+        let machines = self.reached_machines()?;
         match action {
             Some(Action::MachineImage) => self.take_image(context, machines, path, request).await,
             Some(Action::MachineReport) => Ok(reply::json(&machines.report(&path.name).await?)),
-            _ => {
-                let options = boot_log(context)?;
-                let lines = machines.log(&path.name, options).await?;
-                let mut closing = self.closing.subscribe();
-                let end = Box::pin(async move { closed(&mut closing).await });
-                Ok(match options.follow {
-                    true => reply::text_stream(lines.take_until(end)),
-                    false => reply::text_stream(lines),
-                })
-            }
+            _ => self.machine_log(context, &path.name).await,
         }
+    }
+
+    /// The way to the machines.
+    pub(super) fn reached_machines(&self) -> Result<&dyn MachineStreams, Status> {
+        let nobody = || Status::service_unavailable("this server reaches no machines");
+        self.machines.get().map(|machines| &**machines).ok_or_else(nobody)
+    }
+
+    /// What a machine has said, for somebody who may read it.
+    pub(super) async fn machine_log(
+        &self,
+        context: &Context<'_>,
+        machine: &str,
+    ) -> Result<Reply, Status> {
+        let options = boot_log(context)?;
+        let lines = self.reached_machines()?.log(machine, options).await?;
+        let mut closing = self.closing.subscribe();
+        let end = Box::pin(async move { closed(&mut closing).await });
+        Ok(match options.follow {
+            true => reply::text_stream(lines.take_until(end)),
+            false => reply::text_stream(lines),
+        })
     }
 
     async fn take_image(

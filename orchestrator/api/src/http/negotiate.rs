@@ -57,24 +57,36 @@ pub(super) fn accepted(headers: &HeaderMap) -> impl Iterator<Item = Accepted<'_>
     })
 }
 
-/// The form for objects and lists.
+/// The form for objects and lists. `has_rows`: they can be a table.
 ///
 /// # Errors
 /// 406 if the client takes none.
-pub(super) fn form(headers: &HeaderMap) -> Result<Form, Status> {
+pub(super) fn form(headers: &HeaderMap, has_rows: bool) -> Result<Form, Status> {
     let mut entries = accepted(headers).filter(|entry| !entry.media_type.is_empty()).peekable();
     if entries.peek().is_none() {
         return Ok(Form { shape: Shape::Whole, encoding: Encoding::Json });
     }
-    entries.find_map(|entry| supported(&entry)).ok_or_else(|| Status::not_acceptable(SUPPORTED))
+    let fits = |form: &Form| has_rows || form.shape != Shape::Table;
+    let found = entries.find_map(|entry| supported(&entry).filter(fits));
+    found.ok_or_else(|| Status::not_acceptable(SUPPORTED))
+}
+
+/// The encoding for what has only one shape, as refusals: JSON for whoever takes none.
+pub(super) fn encoding(headers: &HeaderMap) -> Encoding {
+    accepted(headers).find_map(|entry| encoding_of(&entry)).unwrap_or(Encoding::Json)
+}
+
+/// How the bytes of this entry are made.
+pub(super) fn encoding_of(entry: &Accepted<'_>) -> Option<Encoding> {
+    match entry.media_type.as_str() {
+        "application/json" | "*/*" | "application/*" => Some(Encoding::Json),
+        "application/yaml" => Some(Encoding::Yaml),
+        _ => None,
+    }
 }
 
 fn supported(entry: &Accepted<'_>) -> Option<Form> {
-    let encoding = match entry.media_type.as_str() {
-        "application/json" | "*/*" | "application/*" => Encoding::Json,
-        "application/yaml" => Encoding::Yaml,
-        _ => return None,
-    };
+    let encoding = encoding_of(entry)?;
     let meta = entry.parameter("g") == Some("meta.k8s.io") && entry.parameter("v") == Some("v1");
     let shape = match entry.parameter("as") {
         None => Shape::Whole,
@@ -95,13 +107,13 @@ mod tests {
     fn of(accept: &str) -> Result<Form, u16> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, accept.parse().expect("a header"));
-        form(&headers).map_err(|status| status.code)
+        form(&headers, true).map_err(|status| status.code)
     }
 
     #[test]
     fn the_first_form_that_there_is_wins() {
         let json = |shape| Ok(Form { shape, encoding: Encoding::Json });
-        assert_eq!(form(&HeaderMap::new()).map_err(|_| 0), json(Shape::Whole));
+        assert_eq!(form(&HeaderMap::new(), true).map_err(|status| status.code), json(Shape::Whole));
         assert_eq!(of("*/*"), json(Shape::Whole));
         assert_eq!(of("application/vnd.kubernetes.protobuf,application/json"), json(Shape::Whole));
         assert_eq!(
@@ -126,5 +138,12 @@ mod tests {
     fn a_client_that_takes_none_is_told_so() {
         assert_eq!(of("application/vnd.kubernetes.protobuf"), Err(406));
         assert_eq!(of("application/json;as=Chart;v=v1;g=meta.k8s.io"), Err(406));
+        let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+        let without_rows = |accept: &str| {
+            let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
+            form(&headers, false).map(|form| form.shape).map_err(|status| status.code)
+        };
+        assert_eq!(without_rows(table), Err(406));
+        assert_eq!(without_rows(&format!("{table},application/json")), Ok(Shape::Whole));
     }
 }

@@ -1,4 +1,4 @@
-//! OpenAPI v3 documents: what fields the kinds have, and what paths there are.
+//! OpenAPI documents: what fields the kinds have, and what paths there are. In v3 each group has its own; for v2 see [`older`].
 //!
 //! Made from the registry and the schema when asked for, and not kept: a client keeps each under its hash.
 //!
@@ -6,12 +6,14 @@
 //! itself. They do not list strategic merge patches, although the server takes them: kubectl would compute these from the
 //! documents, and with what it has built in it computes better ones.
 
+pub(super) mod older;
+
 use http::HeaderValue;
+use http::header::{CACHE_CONTROL, ETAG, LOCATION, VARY};
 use podium_types::Resource;
 use podium_types::openapi::{list_schema_name, schemas};
 use podium_types::resource::Verb;
 use serde_json::{Map, Value, json};
-use sha2::{Digest as _, Sha256};
 
 use super::Context;
 use super::health::GIT_VERSION;
@@ -44,13 +46,20 @@ pub(super) fn document(group: &str, version: &str, context: &Context<'_>) -> Res
         let mut moved = reply::empty(301);
         let url = format!("/openapi/v3/{}?hash={hash}", path_of(group, version));
         let location = HeaderValue::from_str(&url).map_err(Status::internal)?;
-        moved.headers_mut().insert(http::header::LOCATION, location);
+        moved.headers_mut().insert(LOCATION, location);
         return Ok(moved);
     }
-    let json = HeaderValue::from_static("application/json");
-    let mut reply = reply::bytes(json, build(context.resources, group, version));
-    let keep = HeaderValue::from_static("public, immutable");
-    reply.headers_mut().insert(http::header::CACHE_CONTROL, keep);
+    let tag = reply::quoted(hash);
+    let mut reply = match reply::is_known(context.headers, &tag) {
+        true => reply::empty(304),
+        false => reply::json_bytes(200, build(context.resources, group, version).into()),
+    };
+    let headers = reply.headers_mut();
+    headers.extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
+    if context.query.get("hash").is_some() {
+        // What has this hash never changes; without one, the next document may be another.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
+    }
     Ok(reply)
 }
 
@@ -62,8 +71,7 @@ fn path_of(group: &str, version: &str) -> String {
 fn documents(resources: &Resources) -> &[Document] {
     resources.documents(|resources| {
         let document = |(group, version): (&str, &str)| {
-            let digest = Sha256::digest(build(resources, group, version).as_bytes());
-            let hash = digest.iter().map(|byte| format!("{byte:02X}")).collect();
+            let hash = reply::hash(build(resources, group, version).as_bytes());
             Document { group: group.to_owned(), version: version.to_owned(), hash }
         };
         resources.group_versions().into_iter().map(document).collect()
@@ -73,12 +81,7 @@ fn documents(resources: &Resources) -> &[Document] {
 /// The whole document. As text from the beginning: a tree of it would take many times the room.
 fn build(resources: &Resources, group: &str, version: &str) -> String {
     let own = || resources.of_group_version(group, version).map(AsRef::as_ref);
-    let mut paths = Map::new();
-    for row in own() {
-        paths_of(row, &mut paths);
-    }
-    // Of what can only be made, most paths have no operation.
-    paths.retain(|_, item| ["get", "post", "put"].iter().any(|method| item.get(method).is_some()));
+    let paths: Map<String, Value> = own().flat_map(own_paths).collect();
     let info = json!({"title": "Podium", "version": GIT_VERSION});
     let (paths, schemas) = (Value::Object(paths), schemas(own()));
     format!(
@@ -86,7 +89,9 @@ fn build(resources: &Resources, group: &str, version: &str) -> String {
     )
 }
 
-fn paths_of(row: &Resource, paths: &mut Map<String, Value>) {
+/// The paths of a resource, with what can be done there.
+fn own_paths(row: &Resource) -> Map<String, Value> {
+    let mut paths = Map::new();
     let root = format!("/{}", path_of(&row.kind.group, &row.kind.version));
     let plural = &row.names.resource;
     let collection = if row.namespaced() {
@@ -106,6 +111,9 @@ fn paths_of(row: &Resource, paths: &mut Map<String, Value>) {
     ];
     let names = [scope, &["name"]].concat();
     paths.insert(format!("{collection}/{{name}}"), item(row, &on_one, &names));
+    // Of what can only be made, most paths have no operation.
+    paths.retain(|_, item| ["get", "post", "put"].iter().any(|method| item.get(method).is_some()));
+    paths
 }
 
 /// One path: its operations, and the parts of the path that have to be filled in.
@@ -149,14 +157,16 @@ fn operation(row: &Resource, verb: Verb) -> Value {
             operation["requestBody"] = json!({"content": {
                 "application/json-patch+json": {"schema": {"type": "array", "items": {"type": "object"}}},
                 "application/merge-patch+json": any,
+                "application/apply-patch+yaml": any,
             }});
         }
         Verb::Delete | Verb::DeleteCollection | Verb::Get | Verb::List | Verb::Watch => {}
     }
     if matches!(verb, Verb::Create | Verb::Update | Verb::Patch) {
-        let names = ["dryRun", "fieldManager", "fieldValidation"];
+        let names = ["dryRun", "fieldManager", "fieldValidation", "force"];
+        let names = if verb == Verb::Patch { &names[..] } else { &names[..3] };
         let parameter = |name: &str| json!({"name": name, "in": "query", "schema": {"type": "string", "uniqueItems": true}});
-        operation["parameters"] = names.map(parameter).into_iter().collect();
+        operation["parameters"] = names.iter().map(|name| parameter(name)).collect();
     }
     operation
 }

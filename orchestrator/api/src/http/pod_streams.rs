@@ -1,6 +1,6 @@
 //! Requests for a stream of a pod (log, exec, attach, port-forward): whose pod, which container, and who answers.
 
-use http::Request;
+use http::{Method, Request};
 use hyper::body::Incoming;
 use podium_types::object;
 use podium_types::resource::Action;
@@ -21,10 +21,18 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let action = path.subresource.as_ref().map(|part| part.action);
-        let verb = if action == Some(Action::Log) { "get" } else { "create" };
-        let pod = self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
+        let reads = action == Some(Action::Log);
+        let target = path.target();
+        match *context.method {
+            Method::GET => self.pipeline.authorize_target(context.user, "get", &target).await?,
+            Method::POST if !reads => {}
+            _ => return Err(Status::method_not_allowed_on_path()),
+        }
+        // Who may look at everything may run nothing, even if it begins with a GET, as a WebSocket does.
+        let verb = if reads { "get" } else { "create" };
+        let pod = self.pipeline.object_for_stream(context.user, verb, &target).await?;
         let placed = !object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty();
-        if !placed && action != Some(Action::Log) {
+        if !placed && !reads {
             let name = object::name(&pod);
             return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
         }
@@ -40,7 +48,7 @@ impl Server {
 }
 
 /// The container that is meant: the one that is named, or the only one, or the one that the pod names.
-fn container(pod: &Value, asked: Option<&str>) -> Result<String, Status> {
+pub(super) fn container(pod: &Value, asked: Option<&str>) -> Result<String, Status> {
     let names = |field| {
         object::list_at(pod, &["spec", field])
             .iter()

@@ -15,13 +15,15 @@ use serde_json::Value;
 
 use super::multiplex::{self, Input, Output};
 use super::reply::Reply;
+use super::websocket::Letters;
 use super::{Context, Server, spdy, websocket};
 use crate::status::Status;
 use crate::streams::{Connection, PodStreams};
 
 const SPDY: &str = "portforward.k8s.io";
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
-const CHANNELS: &str = "v4.channel.k8s.io";
+/// Who names none speaks them too.
+const CHANNELS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 /// A channel's number is a byte, and each port has two.
 const MOST_PORTS: usize = 128;
 
@@ -61,7 +63,7 @@ impl Server {
         let target = Target { streams: Arc::clone(&self.streams), pod: pod.clone() };
         let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
         if spdy::is_asked(request.headers()) {
-            let (reply, connection) = spdy::upgrade(request, SPDY)?;
+            let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
             tokio::spawn(async move {
                 match connection.await {
                     Ok(connection) => pairs::serve(connection, target).await,
@@ -70,16 +72,16 @@ impl Server {
             });
             return Ok(reply);
         }
-        let (reply, protocol, socket) =
-            websocket::upgrade(request, &[SPDY_IN_WEBSOCKET, CHANNELS])?;
-        let ports =
-            if protocol == CHANNELS { ports(context.query.all("ports"))? } else { Vec::new() };
+        let protocols = [&[SPDY_IN_WEBSOCKET], &CHANNELS[..]].concat();
+        let (reply, protocol, socket) = websocket::upgrade(request, &protocols)?;
+        let is_spdy = protocol == SPDY_IN_WEBSOCKET;
+        let ports = if is_spdy { Vec::new() } else { ports(context.query.all("ports"))? };
         tokio::spawn(async move {
             match socket.await {
-                Ok(socket) if protocol == CHANNELS => {
-                    channels::serve(socket, &ports, &target).await;
+                Ok(socket) if is_spdy => pairs::serve(websocket::joined(socket), target).await,
+                Ok(socket) => {
+                    channels::serve(socket, &ports, &target, Letters::of(protocol)).await;
                 }
-                Ok(socket) => pairs::serve(websocket::joined(socket), target).await,
                 Err(error) => lost(error),
             }
         });

@@ -4,12 +4,13 @@ use std::io;
 
 use bytes::Bytes;
 use futures::Stream;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
-use http::{HeaderValue, Response, StatusCode};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, IF_NONE_MATCH, RETRY_AFTER};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use super::negotiate::Encoding;
 use crate::status::Status;
@@ -95,14 +96,43 @@ pub(super) fn empty(code: u16) -> Reply {
 
 /// Why a request was not carried out.
 pub(super) fn status(status: &Status) -> Reply {
+    refusal(status, Encoding::Json)
+}
+
+/// The same in the encoding that the client wants.
+pub(super) fn refusal(status: &Status, encoding: Encoding) -> Reply {
     if status.code >= 500 {
         tracing::warn!(code = status.code, message = status.message, "request failed");
     }
-    let mut reply = new(status.code, JSON, whole(status.to_json().to_string()));
+    let mut reply = value(status.code, encoding, &status.to_json());
     if let Some(seconds) = status.details.retry_after_seconds {
         reply.headers_mut().insert(RETRY_AFTER, seconds.into());
     }
     reply
+}
+
+/// The tag of content, by which a client asks whether it is still the same.
+pub(super) fn tag(content: &[u8]) -> HeaderValue {
+    quoted(&hash(content))
+}
+
+/// The content's own name.
+pub(super) fn hash(content: &[u8]) -> String {
+    Sha256::digest(content).iter().map(|byte| format!("{byte:02X}")).collect()
+}
+
+/// A tag of letters and digits.
+pub(super) fn quoted(hash: &str) -> HeaderValue {
+    HeaderValue::from_str(&format!("\"{hash}\"")).unwrap_or(HeaderValue::from_static("\"\""))
+}
+
+/// Whether the client has what has this tag.
+pub(super) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
+    let tag = tag.to_str().unwrap_or_default();
+    let texts = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+    let mut known = texts.flat_map(|text| text.split(',')).map(str::trim);
+    // Whoever has passed it on packed has made the tag a weak one.
+    known.any(|known| known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag)
 }
 
 /// Adds sentences for the client.

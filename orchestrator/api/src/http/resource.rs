@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::Method;
+use http::header::USER_AGENT;
 use hyper::body::Incoming;
 use podium_types::{Propagation, Resource, object};
 use serde_json::json;
@@ -13,10 +15,13 @@ use super::route::ResourcePath;
 use super::shape::{Include, View};
 use super::{Context, Server, body, negotiate, watching};
 use crate::pipeline::{
-    DeleteOptions, Deleted, FieldValidation, ListOptions, Match, ReadOptions, Served, Target,
-    WatchOptions, WriteOptions, Written,
+    DeleteOptions, FieldValidation, ListOptions, Match, ReadOptions, Served, Target, WatchOptions,
+    WriteOptions, Written,
 };
 use crate::status::Status;
+
+/// The longest name that a program may give itself.
+const MANAGER_BYTES: usize = 128;
 
 impl Server {
     pub(super) async fn handle_resource(
@@ -25,8 +30,8 @@ impl Server {
         path: &ResourcePath,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
-        let view = self.view(context)?;
         let target = path.target();
+        let view = self.view(context, &target)?;
         match *context.method {
             Method::GET | Method::HEAD => self.read_newest(context, target, view).await,
             Method::POST | Method::PUT | Method::PATCH => {
@@ -77,9 +82,11 @@ impl Server {
         Ok(view.list(Arc::clone(&target.resource), listing))
     }
 
-    fn view(&self, context: &Context<'_>) -> Result<View, Status> {
+    fn view(&self, context: &Context<'_>, target: &Target<'_>) -> Result<View, Status> {
+        // Answers to questions are not for rows.
+        let has_rows = target.resource.definition.question.is_none();
         Ok(View {
-            form: negotiate::form(context.headers)?,
+            form: negotiate::form(context.headers, has_rows)?,
             include: Include::parse(context.query.get("includeObject"))?,
             now: self.pipeline.now().wall,
         })
@@ -112,12 +119,37 @@ impl Server {
                 let input = body::input(headers, target.kind(), bytes)?;
                 (200, self.pipeline.update(user, &target, input, &options).await?)
             }
-            _ => {
-                let patch = body::patch(headers, &bytes, true)?;
-                (200, self.pipeline.patch(user, &target, &patch, &options).await?)
-            }
+            _ => self.patch(context, &target, &bytes, &options).await?,
         };
         Ok(answer(&target, view, code, written))
+    }
+
+    async fn patch(
+        &self,
+        context: &Context<'_>,
+        target: &Target<'_>,
+        bytes: &Bytes,
+        options: &WriteOptions,
+    ) -> Result<(u16, Written), Status> {
+        let (query, user) = (&context.query, context.user);
+        if !body::is_applied(context.headers) {
+            if query.get("force").is_some() {
+                let message = "Forbidden: may not be specified for non-apply patch";
+                return Err(patch_options("force", "FieldValueForbidden", message));
+            }
+            let patch = body::patch(context.headers, bytes, true)?;
+            return Ok((200, self.pipeline.patch(user, target, &patch, options).await?));
+        }
+        if query.get("fieldManager").is_none() {
+            let message = "Required value: is required for apply patch";
+            return Err(patch_options("fieldManager", "FieldValueRequired", message));
+        }
+        let (input, twice) = body::applied(bytes, options.field_validation)?;
+        let force = query.flag("force");
+        let (mut written, is_new) =
+            self.pipeline.apply(user, target, input, force, options).await?;
+        written.warnings.extend(twice);
+        Ok((if is_new { 201 } else { 200 }, written))
     }
 
     async fn delete(
@@ -129,7 +161,7 @@ impl Server {
         let verb = if target.name.is_empty() { "deletecollection" } else { "delete" };
         let bytes = self.receive(context, verb, &target, incoming).await?;
         let options = delete_options(context, &body::options(context.headers, &bytes)?)?;
-        let encoding = negotiate::form(context.headers)?.encoding;
+        let encoding = negotiate::encoding(context.headers);
         if !target.name.is_empty() {
             let deleted = self.pipeline.delete(context.user, &target, &options).await?;
             return Ok(reply::value(200, encoding, &deleted.answer(&target.resource)));
@@ -141,7 +173,7 @@ impl Server {
         let deleted =
             self.pipeline.delete_collection(context.user, &target, &which, &options).await?;
         let revision = deleted.iter().map(|one| one.revision).max().unwrap_or_default();
-        let items: Vec<_> = deleted.into_iter().map(|Deleted { object, .. }| object).collect();
+        let items: Vec<_> = deleted.iter().map(|one| one.shown(&target.resource)).collect();
         let list = json!({
             "kind": format!("{}List", target.resource.kind.name), "apiVersion": target.resource.kind.api_version(),
             "metadata": {"resourceVersion": revision.to_string()}, "items": items,
@@ -278,7 +310,32 @@ fn write_options(context: &Context<'_>) -> Result<WriteOptions, Status> {
             ));
         }
     };
-    Ok(WriteOptions { dry_run: dry_run(context)?, field_validation })
+    Ok(WriteOptions { dry_run: dry_run(context)?, field_validation, manager: manager(context)? })
+}
+
+/// What the program calls itself: what it says it is called here, or the first part of its user agent.
+fn manager(context: &Context<'_>) -> Result<String, Status> {
+    let Some(name) = context.query.get("fieldManager") else {
+        let agent = context.headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+        let name = agent.unwrap_or_default().split('/').next().unwrap_or_default();
+        return Ok(name.chars().take(MANAGER_BYTES).collect());
+    };
+    if name.len() > MANAGER_BYTES {
+        let message = format!("Too long: may not be more than {MANAGER_BYTES} bytes");
+        return Err(patch_options("fieldManager", "FieldValueTooLong", &message));
+    }
+    if let Some((at, bad)) = name.char_indices().find(|(_, letter)| letter.is_control()) {
+        let message = format!(
+            "Invalid value: {name:?}: invalid character U+{:04X} (at position {at})",
+            u32::from(bad)
+        );
+        return Err(patch_options("fieldManager", "FieldValueInvalid", &message));
+    }
+    Ok(name.to_owned())
+}
+
+fn patch_options(field: &str, reason: &str, message: &str) -> Status {
+    Status::invalid_field("PatchOptions.meta.k8s.io \"\"", field, reason, message)
 }
 
 /// What the body says; the query says it for clients that send no body.

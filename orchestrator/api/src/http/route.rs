@@ -21,10 +21,16 @@ pub(super) enum Route {
     GroupVersion(String, String),
     Resource(ResourcePath),
     OpenApi,
+    /// The document of all kinds that older clients read.
+    OlderOpenApi,
     OpenApiDocument {
         group: String,
         version: String,
     },
+    /// Who issues the cluster's tokens.
+    Issuer,
+    /// By what they are checked.
+    TokenKeys,
     Version,
     /// `livez` and what comes after it.
     Health(String),
@@ -67,10 +73,35 @@ impl ResourcePath {
         matches!(action, Some(Action::Log | Action::Exec | Action::Attach | Action::PortForward))
     }
 
+    /// Whether the request is for somebody else, and goes on to them.
+    pub(super) fn is_proxy(&self) -> bool {
+        self.subresource.as_ref().is_some_and(|part| leads_on(part.action))
+    }
+
+    /// A path that leads on, cut in two: up to the proxy, and what is asked of whoever is behind it, as the client wrote it.
+    pub(super) fn split<'a>(&self, path: &'a str) -> (String, &'a str) {
+        let group = if self.resource.names.group.is_empty() { 2 } else { 3 };
+        let namespace = if self.resource.namespaced() { 2 } else { 0 };
+        let (mut front, mut rest) = (String::new(), path);
+        for _ in 0..group + namespace + 3 {
+            let part = rest.trim_start_matches('/');
+            let end = part.find('/').unwrap_or(part.len());
+            front.push('/');
+            front.push_str(&part[..end]);
+            rest = &part[end..];
+        }
+        (front, rest)
+    }
+
     /// Whether it is about a machine itself, and not its object.
     pub(super) fn asks_machine(&self) -> bool {
         let action = self.subresource.as_ref().map(|part| part.action);
         matches!(action, Some(Action::MachineLog | Action::MachineReport | Action::MachineImage))
+    }
+
+    /// Whether it is about a certificate.
+    pub(super) fn certifies(&self) -> bool {
+        self.subresource.as_ref().is_some_and(|part| part.action == Action::PersonCertificate)
     }
 }
 
@@ -85,6 +116,8 @@ impl Route {
         match parts.as_slice() {
             [] => Self::Root,
             ["version"] => Self::Version,
+            [".well-known", "openid-configuration"] => Self::Issuer,
+            ["openid", "v1", "jwks"] => Self::TokenKeys,
             [check @ ("healthz" | "livez" | "readyz"), rest @ ..] => {
                 Self::Health([&[*check], rest].concat().join("/"))
             }
@@ -93,6 +126,7 @@ impl Route {
             ["apis", group] => Self::Group((*group).to_owned()),
             ["api", version, rest @ ..] => Self::in_group(resources, "", version, rest),
             ["apis", group, version, rest @ ..] => Self::in_group(resources, group, version, rest),
+            ["openapi", "v2"] => Self::OlderOpenApi,
             ["openapi", "v3"] => Self::OpenApi,
             ["openapi", "v3", "api", version] => Self::document("", version),
             ["openapi", "v3", "apis", group, version] => Self::document(group, version),
@@ -118,14 +152,17 @@ impl Route {
             }
             rest => ("", rest.to_vec()),
         };
-        let (resource, name, part) = match rest.as_slice() {
-            [resource] => (resource, "", None),
-            [resource, name] => (resource, *name, None),
-            [resource, name, part] => (resource, *name, Some(*part)),
+        let (resource, name, part, goes_on) = match rest.as_slice() {
+            [resource] => (resource, "", None, false),
+            [resource, name] => (resource, *name, None, false),
+            [resource, name, part, more @ ..] => (resource, *name, Some(*part), !more.is_empty()),
             _ => return Self::NoResource,
         };
         let Some(row) = find(resource) else { return Self::NoResource };
         let subresource = part.and_then(|part| row.subresource(part)).cloned();
+        if goes_on && !subresource.as_ref().is_some_and(|part| leads_on(part.action)) {
+            return Self::NoResource;
+        }
         let misplaced = (!row.namespaced() && !namespace.is_empty())
             || (row.namespaced() && namespace.is_empty() && !name.is_empty());
         if misplaced || (part.is_some() && subresource.is_none()) {
@@ -138,6 +175,10 @@ impl Route {
             subresource,
         })
     }
+}
+
+fn leads_on(action: Action) -> bool {
+    matches!(action, Action::PodProxy | Action::ServiceProxy | Action::NodeProxy)
 }
 
 #[cfg(test)]
@@ -185,6 +226,23 @@ mod tests {
             "events.events.k8s.io in events.k8s.io/v1"
         );
         assert_eq!(resource("/api/v1/namespaces/a%2Db/pods/"), found("pods", "a-b", "", ""));
+    }
+
+    #[test]
+    fn what_is_behind_a_proxy_stays_as_it_was_written() {
+        for (path, front, rest) in [
+            ("/api/v1/namespaces/a/pods/b:80/proxy", "/api/v1/namespaces/a/pods/b:80/proxy", ""),
+            ("/api/v1/nodes/n/proxy/", "/api/v1/nodes/n/proxy", "/"),
+            (
+                "//api/v1/namespaces/a//services/https:b:/proxy//x/%2Fy/../z/",
+                "/api/v1/namespaces/a/services/https:b:/proxy",
+                "//x/%2Fy/../z/",
+            ),
+        ] {
+            let Route::Resource(found) = parse(path) else { panic!("{path} is no resource") };
+            assert!(found.is_proxy(), "{path}");
+            assert_eq!(found.split(path), (front.to_owned(), rest), "{path}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use podium_types::Resource;
 use podium_types::resource::{Plain, Rules};
 use serde_json::{Value, json};
 
+use super::compress::{Large, THRESHOLD_BYTES};
 use super::negotiate::{Encoding, Form, Shape};
 use super::reply::{self, Reply};
 use crate::pipeline::{Listing, Served};
@@ -50,23 +51,31 @@ pub(super) struct View {
 impl View {
     /// One object.
     pub(super) fn object(&self, code: u16, resource: Option<&Resource>, object: &Served) -> Reply {
-        match (self.form.shape, self.form.encoding) {
-            (Shape::Whole, Encoding::Json) => reply::json_bytes(code, object.json()),
-            (Shape::Whole, Encoding::Yaml) => reply::value(code, Encoding::Yaml, &object.value()),
-            (Shape::Metadata, encoding) => {
-                reply::value(code, encoding, &metadata_of(&object.value()))
-            }
-            (Shape::Table, encoding) => {
-                reply::value(code, encoding, &self.table_of_one(resource, &object.value(), true))
-            }
+        let json = match self.form.shape {
+            Shape::Table => self.table_of_one(resource, object, true),
+            Shape::Whole | Shape::Metadata => self.item(resource, object),
+        };
+        match self.form.encoding {
+            Encoding::Json => reply::json_bytes(code, json),
+            Encoding::Yaml => match serde_json::from_slice(&json) {
+                Ok(value) => reply::value(code, Encoding::Yaml, &value),
+                Err(error) => reply::status(&Status::internal(error)),
+            },
         }
     }
 
     /// A list, in pieces.
     pub(super) fn list(self, resource: Arc<Resource>, listing: Listing) -> Reply {
+        let bytes: usize = listing.items.iter().map(Served::stored_bytes).sum();
         let pieces = self.pieces(resource, listing);
         match self.form.encoding {
-            Encoding::Json => reply::json_stream(stream::iter(pieces)),
+            Encoding::Json => {
+                let mut reply = reply::json_stream(stream::iter(pieces));
+                if bytes >= THRESHOLD_BYTES {
+                    reply.extensions_mut().insert(Large);
+                }
+                reply
+            }
             Encoding::Yaml => {
                 let whole: Vec<Bytes> = pieces.collect();
                 match serde_json::from_slice(&whole.concat()) {
@@ -99,7 +108,7 @@ impl View {
                 if index > 0 {
                     piece.push(b',');
                 }
-                piece.extend_from_slice(&self.item(&resource, &item));
+                piece.extend_from_slice(&self.item(Some(&resource), &item));
             }
             Some(Bytes::from(std::mem::take(&mut piece)))
         })
@@ -133,51 +142,52 @@ impl View {
         }
     }
 
-    fn item(&self, resource: &Resource, item: &Served) -> Bytes {
+    fn item(&self, resource: Option<&Resource>, item: &Served) -> Bytes {
         match self.form.shape {
             Shape::Whole => item.json(),
-            Shape::Metadata => metadata_of(&item.value()).to_string().into(),
-            Shape::Table => self.row(Some(resource), &item.value()).to_string().into(),
+            Shape::Metadata => metadata_of(item).into(),
+            Shape::Table => self.row(resource, item).into(),
         }
     }
 
     /// An object of a watch; `first` tells whether it is the first of a table.
     pub(super) fn event_object(&self, resource: &Resource, object: &Served, first: bool) -> Bytes {
         match self.form.shape {
-            Shape::Whole => object.json(),
-            Shape::Metadata => metadata_of(&object.value()).to_string().into(),
-            Shape::Table => {
-                self.table_of_one(Some(resource), &object.value(), first).to_string().into()
-            }
+            Shape::Whole | Shape::Metadata => self.item(Some(resource), object),
+            Shape::Table => self.table_of_one(Some(resource), object, first),
         }
     }
 
-    fn table_of_one(&self, resource: Option<&Resource>, object: &Value, columns: bool) -> Value {
-        let version = &object["metadata"]["resourceVersion"];
+    fn table_of_one(&self, resource: Option<&Resource>, object: &Served, columns: bool) -> Bytes {
         let rules = resource.map_or(&Plain as &dyn Rules, Resource::rules);
         let columns = if columns { json!(rules.columns()) } else { json!([]) };
-        json!({
-            "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": {"resourceVersion": version},
-            "columnDefinitions": columns, "rows": [self.row(resource, object)],
-        })
+        let (row, object) = (self.row(resource, object), object.value());
+        let metadata = json!({"resourceVersion": object["metadata"]["resourceVersion"]});
+        format!(
+            r#"{{"kind":"Table","apiVersion":"meta.k8s.io/v1","metadata":{metadata},"columnDefinitions":{columns},"rows":[{row}]}}"#
+        )
+        .into()
     }
 
-    fn row(&self, resource: Option<&Resource>, object: &Value) -> Value {
-        let cells = match resource {
-            Some(resource) => resource.cells(object, self.now),
-            None => Plain.cells(object, self.now),
-        };
+    fn row(&self, resource: Option<&Resource>, object: &Served) -> String {
+        let value = object.value();
+        let cells = Value::from(match resource {
+            Some(resource) => resource.cells(&value, self.now),
+            None => Plain.cells(&value, self.now),
+        });
         let object = match self.include {
-            Include::Nothing => Value::Null,
+            Include::Nothing => "null".to_owned(),
             Include::Metadata => metadata_of(object),
-            Include::Object => object.clone(),
+            Include::Object => String::from_utf8_lossy(&object.json()).into_owned(),
         };
-        json!({"cells": cells, "object": object})
+        format!(r#"{{"cells":{cells},"object":{object}}}"#)
     }
 }
 
-fn metadata_of(object: &Value) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"],
-    })
+fn metadata_of(object: &Served) -> String {
+    let metadata = object.metadata_json();
+    let metadata = String::from_utf8_lossy(&metadata);
+    format!(
+        r#"{{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":{metadata}}}"#
+    )
 }

@@ -1,24 +1,36 @@
-//! A client's socket together with its place among the connections.
+//! A client's socket together with its place among the connections, and with the end of its user.
 //!
-//! A connection that becomes a WebSocket outlives the HTTP server's part in it, so the place goes with the socket: it is free when
-//! the descriptor is.
+//! A connection that becomes a WebSocket outlives the HTTP server's part in it, so both go with the socket: the place is free when
+//! the descriptor is, and who is no user any more reads and writes nothing, whatever is spoken.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::clients::Held;
+use super::dismissal::Dismissal;
 
 pub(super) struct Socket<Stream> {
     stream: Stream,
-    _held: Held,
+    /// `None` once it has come.
+    dismissal: Option<Dismissal>,
+    _held: Arc<Mutex<Held>>,
 }
 
 impl<Stream> Socket<Stream> {
-    pub(super) fn new(stream: Stream, held: Held) -> Self {
-        Self { stream, _held: held }
+    pub(super) fn new(stream: Stream, held: Arc<Mutex<Held>>, dismissal: Dismissal) -> Self {
+        Self { stream, dismissal: Some(dismissal), _held: held }
+    }
+
+    fn check(&self) -> io::Result<()> {
+        match self.dismissal {
+            Some(_) => Ok(()),
+            None => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the user was removed")),
+        }
     }
 }
 
@@ -28,6 +40,11 @@ impl<Stream: AsyncRead + Unpin> AsyncRead for Socket<Stream> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // Whatever is spoken, somebody waits for what the client says next. Only that one is woken.
+        if self.dismissal.as_mut().is_some_and(|it| it.poll_unpin(context).is_ready()) {
+            self.dismissal = None;
+        }
+        self.check()?;
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
@@ -38,6 +55,7 @@ impl<Stream: AsyncWrite + Unpin> AsyncWrite for Socket<Stream> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check()?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -46,6 +64,7 @@ impl<Stream: AsyncWrite + Unpin> AsyncWrite for Socket<Stream> {
         context: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check()?;
         Pin::new(&mut self.stream).poll_write_vectored(context, bytes)
     }
 

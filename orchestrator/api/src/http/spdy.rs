@@ -51,26 +51,32 @@ pub(super) fn is_asked(headers: &HeaderMap) -> bool {
     has_word(headers, UPGRADE, "SPDY/3.1") && has_word(headers, CONNECTION, "upgrade")
 }
 
-/// Agrees on SPDY with `ours` in it, and gives the answer, and what becomes of the connection afterwards.
+/// Agrees on SPDY with the first protocol in it that the client offers and that is one of ours. Gives the answer, the protocol, and
+/// what becomes of the connection afterwards.
 ///
 /// # Errors
-/// 400 if the client does not offer `ours`.
+/// 400 if the client offers none of them.
 pub(super) fn upgrade(
-    request: Request<Incoming>,
-    ours: &'static str,
-) -> Result<(Reply, impl Future<Output = hyper::Result<TokioIo<Upgraded>>> + Send + use<>), Status>
-{
+    mut request: Request<Incoming>,
+    ours: &[&'static str],
+) -> Result<
+    (Reply, &'static str, impl Future<Output = hyper::Result<TokioIo<Upgraded>>> + Send + use<>),
+    Status,
+> {
     // One header line for each protocol, or one for all.
-    if !has_word(request.headers(), PROTOCOL, ours) {
-        let offered: Vec<_> = request.headers().get_all(PROTOCOL).iter().collect();
+    let lines = request.headers().get_all(PROTOCOL).iter().filter_map(|line| line.to_str().ok());
+    let offered: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
+    let known = |offered: &&str| ours.iter().find(|ours| *ours == offered).copied();
+    let Some(protocol) = offered.iter().find_map(known) else {
         let message =
             format!("none of the stream protocols {offered:?} is supported, only {ours:?}");
         return Err(Status::bad_request(message));
-    }
+    };
     let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
     let answers = reply.headers_mut();
     answers.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
     answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    answers.insert(PROTOCOL, HeaderValue::from_static(ours));
-    Ok((reply, async move { Ok(TokioIo::new(hyper::upgrade::on(request).await?)) }))
+    answers.insert(PROTOCOL, HeaderValue::from_static(protocol));
+    let upgrade = hyper::upgrade::on(&mut request);
+    Ok((reply, protocol, async move { Ok(TokioIo::new(upgrade.await?)) }))
 }

@@ -1,16 +1,23 @@
 //! A watch on the wire: one line of JSON per event, for as long as the client wants.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt as _, stream};
+use http::Request;
+use http::request::Parts;
+use http_body_util::BodyStream;
+use hyper::body::Frame;
 use podium_types::Resource;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use tokio_tungstenite::tungstenite::Message;
 
 use super::reply::{self, Reply};
 use super::shape::View;
+use super::websocket;
 use crate::pipeline::{WatchEvent, Watcher};
 use crate::seams::Clock;
 use crate::status::Status;
@@ -69,6 +76,26 @@ pub(super) fn reply(
         state: State::Running,
     };
     reply::json_stream(lines(watching))
+}
+
+/// The same for browsers, which cannot read an answer that goes on: each event is a message of a WebSocket.
+pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
+    // Those of logs are taken for it too; events are texts in any of them.
+    let protocols = &["", "binary.k8s.io", "base64.binary.k8s.io"];
+    let (reply, _, socket) = websocket::upgrade(Request::from_parts(request, ()), protocols)?;
+    let events = BodyStream::new(watch.into_body());
+    tokio::spawn(async move {
+        match socket.await {
+            Ok(socket) => websocket::tell(socket, events.filter_map(message)).await,
+            Err(error) => tracing::debug!(%error, "a connection was not upgraded"),
+        }
+    });
+    Ok(reply)
+}
+
+async fn message(event: io::Result<Frame<Bytes>>) -> Option<Message> {
+    let line = event.ok()?.into_data().ok()?;
+    Some(Message::Text(line.try_into().ok()?))
 }
 
 fn lines(watching: Watching) -> impl Stream<Item = Bytes> + Send {

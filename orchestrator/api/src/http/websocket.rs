@@ -1,13 +1,14 @@
 //! From a request to a WebSocket (RFC 6455).
 
-use bytes::BytesMut;
+mod letters;
+
+use bytes::{Bytes, BytesMut};
 use futures::stream::SplitSink;
-use futures::{SinkExt as _, StreamExt as _};
+use futures::{SinkExt as _, Stream, StreamExt as _};
 use http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
-use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
@@ -16,6 +17,8 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+
+pub(super) use letters::Letters;
 
 use super::multiplex::PIECE_BYTES;
 use super::reply::{self, Reply};
@@ -51,11 +54,13 @@ fn offered(headers: &HeaderMap) -> Vec<&str> {
 ///
 /// # Errors
 /// 400 if the request does not ask for a WebSocket, or for no protocol that there is.
-pub(super) fn upgrade(
-    request: Request<Incoming>,
+pub(super) fn upgrade<B>(
+    mut request: Request<B>,
     ours: &[&'static str],
-) -> Result<(Reply, &'static str, impl Future<Output = hyper::Result<Socket>> + Send + use<>), Status>
-{
+) -> Result<
+    (Reply, &'static str, impl Future<Output = hyper::Result<Socket>> + Send + use<B>),
+    Status,
+> {
     let headers = request.headers();
     let key = headers.get(SEC_WEBSOCKET_KEY);
     let (true, Some(key)) = (is_asked(headers), key) else {
@@ -80,8 +85,9 @@ pub(super) fn upgrade(
     let accept =
         HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(Status::internal)?;
     answers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    let upgrade = hyper::upgrade::on(&mut request);
     let socket = async move {
-        let upgraded = TokioIo::new(hyper::upgrade::on(request).await?);
+        let upgraded = TokioIo::new(upgrade.await?);
         let config = WebSocketConfig::default()
             .max_message_size(Some(MOST_MESSAGE_BYTES))
             .max_frame_size(Some(MOST_MESSAGE_BYTES))
@@ -90,6 +96,47 @@ pub(super) fn upgrade(
         Ok(WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config)).await)
     };
     Ok((reply, protocol, socket))
+}
+
+/// What a client says.
+pub(super) enum Heard {
+    Bytes(Bytes),
+    /// Nothing for whoever reads the bytes. Pings are answered by the library.
+    Nothing,
+    /// It closes the socket.
+    End,
+}
+
+impl From<Message> for Heard {
+    /// What is called a text is taken as its bytes: some clients send input of programs so.
+    fn from(message: Message) -> Self {
+        match message {
+            Message::Binary(bytes) => Self::Bytes(bytes),
+            Message::Text(text) => Self::Bytes(text.into()),
+            Message::Close(_) => Self::End,
+            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => Self::Nothing,
+        }
+    }
+}
+
+/// Sends messages until there are no more, or the client is gone, which has nothing to say.
+pub(super) async fn tell(socket: Socket, messages: impl Stream<Item = Message>) {
+    let (mut sink, mut heard) = socket.split();
+    let say = async {
+        let mut messages = std::pin::pin!(messages);
+        while let Some(message) = messages.next().await {
+            if sink.send(message).await.is_err() {
+                return;
+            }
+        }
+        close(sink).await;
+    };
+    // That it is gone is heard while there is nothing to say.
+    let hear = async { while let Some(Ok(_)) = heard.next().await {} };
+    tokio::select! {
+        () = say => {}
+        () = hear => {}
+    }
 }
 
 /// Closes a socket on which everything has been said.
@@ -109,10 +156,10 @@ pub(super) fn joined(socket: Socket) -> DuplexStream {
         let (mut reader, mut writer) = split(ours);
         let take = async {
             while let Some(Ok(message)) = messages.next().await {
-                match message {
-                    Message::Binary(bytes) if writer.write_all(&bytes).await.is_err() => return,
-                    Message::Close(_) => return,
-                    _ => {}
+                match message.into() {
+                    Heard::Bytes(bytes) if writer.write_all(&bytes).await.is_err() => return,
+                    Heard::End => return,
+                    Heard::Bytes(_) | Heard::Nothing => {}
                 }
             }
         };

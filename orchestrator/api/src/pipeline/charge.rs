@@ -164,14 +164,22 @@ impl Pipeline {
     }
 }
 
-/// Keeps the status of a quota that limits what it did; any other has to be counted.
-pub(super) fn keep_status(new: &mut Value, old: &Value) {
-    let status = if new["spec"] == old["spec"] { old["status"].clone() } else { json!({}) };
+/// Keeps the status of a quota that limits what it did; any other has to be counted. Who writes a status (`is_status`) is believed the
+/// limits in it, until the next count.
+pub(super) fn keep_status(new: &mut Value, old: &Value, is_status: bool) {
+    let limits = object::at(new, &["status", "hard"]).clone();
+    let mut status = if new["spec"] == old["spec"] { old["status"].clone() } else { json!({}) };
+    if is_status && limits.is_object() && status.is_object() {
+        status["hard"] = limits;
+    }
     object::map_of(new).insert("status".to_owned(), status);
 }
 
 fn is_counted(quota: &Value) -> bool {
-    !object::at(quota, &["status", "used"]).is_null()
+    let status = object::at(quota, &["status"]);
+    let limits = object::at(quota, &["spec", "hard"]);
+    !object::at(status, &["used"]).is_null()
+        && (limits.is_null() || object::at(status, &["hard"]) == limits)
 }
 
 impl Quota {

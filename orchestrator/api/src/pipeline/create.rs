@@ -13,7 +13,9 @@ use super::read::check_verb;
 use super::room::{self, Growth};
 use super::served::parse;
 use super::write::Write;
-use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation, decode};
+use super::{
+    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation, decode, managed,
+};
 use crate::admission::{Operation as Doing, Review};
 use crate::auth::User;
 use crate::bugs::Bug;
@@ -33,7 +35,7 @@ const SERVER_FIELDS: [&str; 6] = [
 ];
 
 impl Pipeline {
-    /// Makes an object, or carries out an action on one (`binding`, `eviction`).
+    /// Makes an object, or carries out an action on one (`binding`, `eviction`, `token`).
     ///
     /// # Errors
     /// 400 for what cannot be read, 403, 404 without the namespace, 409 for a name in use, 422 for broken rules.
@@ -53,6 +55,7 @@ impl Pipeline {
             None => self.create_object(user, target, input, options).await,
             Some(Action::Bind) => self.create_binding(target, input, options).await,
             Some(Action::Evict) => self.create_eviction(user, target, input, options).await,
+            Some(Action::IssueToken) => self.create_token(user, target, input, options).await,
             Some(_) => Err(Status::method_not_allowed(&target.names(), "create")),
         }
     }
@@ -64,15 +67,26 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<Written, Status> {
-        let Decoded { object: wanted, warnings } = self.wanted(target, input, options)?;
+        let wanted = self.wanted(target, input, options)?;
+        self.make_object(user, target, wanted, options).await
+    }
+
+    /// Makes an object that was read already. Its managers, if it has any, are who they are.
+    pub(super) async fn make_object(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        wanted: Decoded,
+        options: &WriteOptions,
+    ) -> Result<Written, Status> {
+        let Decoded { object: wanted, mut warnings } = wanted;
         let generated = object::name(&wanted).is_empty();
         let (names, name) = (&target.resource.names, object::name(&wanted));
         let mut busy = Status::conflict(names, name, "too many others write at the same time");
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
             let mut write = Write::default();
-            let drafted =
-                self.draft_new(user, target, &wanted, &view, options.dry_run, &mut write).await;
+            let drafted = self.draft_new(user, target, &wanted, &view, options, &mut write).await;
             let object = match drafted {
                 Err(status) if generated && status.reason == "AlreadyExists" => {
                     busy = Status::no_unique_name(names, &status.details.name);
@@ -80,10 +94,13 @@ impl Pipeline {
                 }
                 drafted => drafted?,
             };
+            let said = write.warnings.take();
             if options.dry_run {
+                warnings.extend(said);
                 return Ok(self.written(target, object, None, warnings));
             }
             if let Outcome::Committed { revision } = self.commit(write).await? {
+                warnings.extend(said);
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;
                 }
@@ -151,8 +168,9 @@ impl Pipeline {
     ) -> Result<u64, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
-        let wanted = self.wanted(target, object.clone().into(), &WriteOptions::default())?;
-        self.draft_new(user, target, &wanted.object, view, false, write).await.map(|_| 0)
+        let options = WriteOptions::default();
+        let wanted = self.wanted(target, object.clone().into(), &options)?;
+        self.draft_new(user, target, &wanted.object, view, &options, write).await.map(|_| 0)
     }
 
     /// What the client asks for: read, in its stored form, with the defaults of its kind.
@@ -164,11 +182,8 @@ impl Pipeline {
     ) -> Result<Decoded, Status> {
         let resource = &target.resource;
         let mut decoded = decode::decode(&resource.kind, input, options.field_validation)?;
-        settle_place(target, &mut decoded.object)?;
-        if let Some(conversion) = resource.conversion() {
-            decoded.object = (conversion.to_storage)(&decoded.object);
-        }
-        resource.rules().set_defaults(&mut decoded.object);
+        managed::take(&mut decoded.object);
+        complete(target, &mut decoded.object)?;
         Ok(decoded)
     }
 
@@ -179,7 +194,7 @@ impl Pipeline {
         target: &Target<'_>,
         wanted: &Value,
         view: &View,
-        dry_run: bool,
+        options: &WriteOptions,
         write: &mut Write,
     ) -> Result<Value, Status> {
         let resource = &target.resource;
@@ -195,7 +210,8 @@ impl Pipeline {
             old: None,
             state: view,
             now: self.now(),
-            dry_run,
+            dry_run: options.dry_run,
+            warnings: &write.warnings,
         };
         self.mutate(review, &mut object).await?;
         self.stamp(resource, &mut object);
@@ -205,6 +221,11 @@ impl Pipeline {
             return Err(Status::invalid(&resource.kind, object::name(&object), &causes));
         }
         self.admit(review, &object).await?;
+        let owners = match managed::noted(wanted) {
+            Some(owners) => Some(owners.clone()).filter(|owners| *owners != json!([])),
+            None => self.owners_of_new(user, options, &resource.definition, (wanted, &object)),
+        };
+        managed::note(&mut object, owners);
         let key: Arc<str> = target.key_of(object::name(&object)).into();
         let allocated = allocation::of(resource.stored_as(), &object);
         let mut keys = allocated.iter().map(String::as_str).chain([&*key]);
@@ -220,7 +241,8 @@ impl Pipeline {
             write.rest_on(namespace);
         }
         write.put(key.clone(), canonical::encode(&object));
-        allocation::take(&self.config, &key, &allocated, write);
+        let created = (None, Some(&object));
+        self.settle_claims(resource.stored_as(), &key, created, view, write);
         Ok(object)
     }
 
@@ -289,7 +311,17 @@ impl Pipeline {
     }
 }
 
-/// Puts the object where the path says, and refuses what says otherwise.
+/// Puts the object where the path says, and into its stored form with the defaults of its kind.
+pub(super) fn complete(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+    settle_place(target, object)?;
+    if let Some(conversion) = target.resource.conversion() {
+        *object = (conversion.to_storage)(object);
+    }
+    target.resource.rules().set_defaults(object);
+    Ok(())
+}
+
+/// Refuses an object that says another place than the path.
 fn settle_place(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     if object::resource_version(object).is_some() {
         return Err(Status::bad_request(

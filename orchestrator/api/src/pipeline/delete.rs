@@ -10,6 +10,8 @@
 //!
 //! Propagation is a finalizer that the garbage collector takes away: `orphan` or `foregroundDeletion`.
 
+use std::sync::Arc;
+
 use jiff::SignedDuration;
 use podium_store::{Outcome, Record};
 use podium_types::resource::{Deletion, Verb};
@@ -20,8 +22,8 @@ use super::evict::Disrupt;
 use super::read::check_verb;
 use super::served::parse;
 use super::write::Write;
-use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, Target, allocation};
-use crate::admission::{Operation as Doing, Review};
+use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, Served, Target};
+use crate::admission::{Operation as Doing, Review, Warnings};
 use crate::auth::User;
 use crate::bugs::Bug;
 use crate::status::{self, Status};
@@ -47,12 +49,19 @@ pub struct Deleted {
 impl Deleted {
     /// What clients get: a Status if the object is gone, except for kinds that always answer with the object.
     #[must_use]
-    pub fn answer(&self, resource: &Resource) -> Value {
+    pub fn answer(&self, resource: &Arc<Resource>) -> Value {
         if self.gone && !resource.definition.returns_deleted {
             let (name, uid) = (object::name(&self.object), object::uid(&self.object));
             return status::success(&resource.names, name, uid);
         }
-        self.object.clone()
+        self.shown(resource)
+    }
+
+    /// The object as clients see it.
+    #[must_use]
+    pub fn shown(&self, resource: &Arc<Resource>) -> Value {
+        let served = Served::made(Arc::clone(resource), self.object.clone());
+        serde_json::from_slice(&served.json()).unwrap_or_default()
     }
 }
 
@@ -152,6 +161,7 @@ impl Pipeline {
                 state: &view,
                 now: self.now(),
                 dry_run: options.dry_run,
+                warnings: &Warnings::default(),
             };
             self.admit(review, &stored).await?;
 
@@ -166,9 +176,9 @@ impl Pipeline {
                 }
                 Step::Remove => {
                     write.delete(record.key.clone());
-                    let keys = allocation::of(resource.stored_as(), &stored);
-                    allocation::release(&keys, &mut write);
                     let change = (Some(&stored), None);
+                    let stored_as = resource.stored_as();
+                    self.settle_claims(stored_as, &record.key, change, &view, &mut write);
                     self.charge(target, &view, change, &mut write).await?;
                     true
                 }

@@ -13,6 +13,8 @@ pub struct WriteOptions {
     pub dry_run: bool,
     /// What to do about fields that the kind does not have.
     pub field_validation: FieldValidation,
+    /// What the program calls itself that writes, for `metadata.managedFields`; empty if it does not say.
+    pub manager: String,
 }
 
 /// How `resource_version` is meant.

@@ -132,6 +132,14 @@ impl Pipeline {
         target: &Target<'_>,
     ) -> Result<Value, Status> {
         self.authorize_target(user, verb, target).await?;
+        self.object(target).await
+    }
+
+    /// An object for somebody who may do what it is needed for. While nobody leads, as it was last known.
+    ///
+    /// # Errors
+    /// 404, and those of the store.
+    pub(crate) async fn object(&self, target: &Target<'_>) -> Result<Value, Status> {
         let view = self.view_or_last().await?;
         match view.get(&target.key()) {
             Some(record) => {

@@ -1,4 +1,4 @@
-//! Reviews: objects that ask what their maker is or may do. They are answered in their status, and not stored.
+//! Reviews: objects that ask what their maker is or may do, or whose a token is. They are answered in their status, and not stored.
 
 use std::sync::Arc;
 
@@ -24,30 +24,32 @@ impl Pipeline {
             decode::decode(target.kind(), input, options.field_validation)?;
         let spec = object::at(&object, &["spec"]);
         let status = match question {
-            Question::Identity => identity(user),
-            Question::Access => self.access(user, spec).await?,
+            Question::Identity => json!({"userInfo": user_info(user)}),
+            Question::Token => self.review_token(spec).await?,
+            Question::Access => self.access(user, spec, target.kind()).await?,
+            Question::AccessOf => {
+                let asked = subject_of(spec, target)?;
+                self.access(&asked, spec, target.kind()).await?
+            }
             Question::Rules => {
                 let namespace = object::str_at(spec, &["namespace"]).unwrap_or_default();
                 if namespace.is_empty() {
                     return Err(Status::bad_request("no namespace on request"));
                 }
-                json!(self.authorizer.rules(user, namespace))
+                json!(self.authorizer.rules(user, namespace, &self.store.local()))
             }
         };
         object::map_of(&mut object).insert("status".to_owned(), status);
         Ok(Written { object, revision: 0, warnings })
     }
 
-    async fn access(&self, user: &User, spec: &Value) -> Result<Value, Status> {
+    async fn access(&self, user: &User, spec: &Value, kind: &Kind) -> Result<Value, Status> {
         let resource = object::at(spec, &["resourceAttributes"]);
         let path = object::at(spec, &["nonResourceAttributes"]);
         if resource.is_null() == path.is_null() {
-            return Err(Status::invalid_field(
-                "SelfSubjectAccessReview.authorization.k8s.io \"\"",
-                "spec.resourceAttributes",
-                "FieldValueInvalid",
-                "Invalid value: exactly one of nonResourceAttributes or resourceAttributes must be specified",
-            ));
+            let why =
+                "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+            return Err(invalid(kind, "spec.resourceAttributes", why));
         }
         let text = |path: &[&str]| {
             let part = if resource.is_null() {
@@ -79,7 +81,7 @@ impl Pipeline {
     }
 
     /// What is served under these names, in whatever version. Who may do everything may also do it to what is not served.
-    fn resource_of(&self, group: &str, name: &str) -> Arc<Resource> {
+    pub(crate) fn resource_of(&self, group: &str, name: &str) -> Arc<Resource> {
         let served = self.resources();
         let mut served = served.all();
         if let Some(found) = served.find(|it| it.names.group == group && it.names.resource == name)
@@ -93,10 +95,51 @@ impl Pipeline {
     }
 }
 
-fn identity(user: &User) -> Value {
+/// Whom a review is about that is not about its maker.
+fn subject_of(spec: &Value, target: &Target<'_>) -> Result<User, Status> {
+    let texts = |list: &Value| -> Vec<String> {
+        let list = list.as_array().into_iter().flatten();
+        list.filter_map(Value::as_str).map(str::to_owned).collect()
+    };
+    let name = object::str_at(spec, &["user"]).unwrap_or_default();
+    let groups = texts(object::at(spec, &["groups"]));
+    if name.is_empty() && groups.is_empty() {
+        let why = "at least one of user or group must be specified";
+        return Err(invalid(target.kind(), "spec.user", why));
+    }
+    if target.resource.namespaced() {
+        if !object::at(spec, &["nonResourceAttributes"]).is_null() {
+            let why = "disallowed on this kind of request";
+            return Err(invalid(target.kind(), "spec.nonResourceAttributes", why));
+        }
+        let asked = object::str_at(spec, &["resourceAttributes", "namespace"]).unwrap_or_default();
+        if asked != target.namespace {
+            let wanted = target.namespace;
+            let why = format!("spec.resourceAttributes.namespace must match namespace: {wanted}");
+            return Err(Status::bad_request(why));
+        }
+    }
+    let extra = object::at(spec, &["extra"]).as_object().into_iter().flatten();
+    Ok(User {
+        uid: object::str_at(spec, &["uid"]).filter(|uid| !uid.is_empty()).map(str::to_owned),
+        extra: extra.map(|(key, values)| (key.clone(), texts(values))).collect(),
+        ..User::of(name, groups)
+    })
+}
+
+fn invalid(kind: &Kind, field: &str, why: &str) -> Status {
+    let subject = format!("{}.{} \"\"", kind.name, kind.group);
+    Status::invalid_field(&subject, field, "FieldValueInvalid", &format!("Invalid value: {why}"))
+}
+
+/// A user as reviews and requests for certificates name them.
+pub(crate) fn user_info(user: &User) -> Value {
     let mut info = json!({"username": user.name, "groups": user.groups});
     if let Some(uid) = &user.uid {
         info["uid"] = json!(uid);
     }
-    json!({"userInfo": info})
+    if !user.extra.is_empty() {
+        info["extra"] = json!(user.extra);
+    }
+    info
 }

@@ -14,7 +14,7 @@ use podium_store::View;
 use podium_types::GroupResource;
 use podium_types::kind::resources;
 
-use crate::auth::{INTERNAL, User};
+use crate::auth::User;
 use crate::status::Status;
 
 /// 48 MiB, for voters with 512 MiB of memory. An object costs up to seven times its bytes (a pod: 4 KiB in the store, 30 in all,
@@ -40,7 +40,7 @@ pub(super) fn limit(
     growth: Growth,
 ) -> Option<u64> {
     let reserve = quota.saturating_add(quota / 4);
-    let is_own = user.is_in(INTERNAL) || user.as_node().is_some();
+    let is_own = user.is_cluster();
     // Controllers make these because users want them.
     let is_wanted = [resources::PODS, resources::REPLICA_SETS].contains(resource);
     match growth {

@@ -49,7 +49,17 @@ impl Served {
         &self.resource
     }
 
-    /// The object. Empty if the stored bytes are not JSON, which only a damaged store has.
+    /// What it takes in the store; nothing of what was made here.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        match &self.form {
+            Form::Stored(record, _) => record.value.len(),
+            Form::Made(_) => 0,
+        }
+    }
+
+    /// The object, for parts of this program: who its managers are may be told in brief. Empty if the stored bytes are not JSON,
+    /// which only a damaged store has.
     #[must_use]
     pub fn value(&self) -> Value {
         match &self.form {
@@ -65,15 +75,26 @@ impl Served {
         }
     }
 
-    /// The object as JSON; copied, not read, where the stored form is the served one.
+    /// The object as clients see it; copied, not read, where the stored form is the served one.
     #[must_use]
     pub fn json(&self) -> Bytes {
         if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())
-            && let Some(bytes) = splice::with_resource_version(&record.value, revision.0)
+            && let Some(bytes) = splice::served(&record.value, Some(revision.0), &self.resource)
         {
             return bytes.into();
         }
-        self.value().to_string().into()
+        let text = match &self.form {
+            Form::Made(value) => value.to_string(),
+            Form::Stored(..) => self.value().to_string(),
+        };
+        splice::served(text.as_bytes(), None, &self.resource).map_or(text.into(), Bytes::from)
+    }
+
+    /// Its metadata, likewise.
+    #[must_use]
+    pub fn metadata_json(&self) -> Bytes {
+        let whole = self.json();
+        splice::metadata(&whole).map_or(Bytes::from_static(b"null"), |part| whole.slice_ref(part))
     }
 }
 

@@ -1,36 +1,62 @@
-//! Putting the resourceVersion into stored bytes without reading them.
+//! Making stored bytes what clients see, without reading them.
 //!
-//! Objects are stored as canonical JSON without it. A list of thousands of objects, or an event for hundreds of
-//! watchers, is so served by copying.
+//! Objects are stored as canonical JSON without a resourceVersion, and most with managers in brief. A list of thousands of objects, or
+//! an event for hundreds of watchers, is so served by copying.
 
-/// The bytes with `"resourceVersion"` as the first field of the top-level `metadata`; `None` if there is no such object.
-pub(super) fn with_resource_version(bytes: &[u8], revision: u64) -> Option<Vec<u8>> {
-    let at = metadata_start(bytes)?;
-    let field = format!("\"resourceVersion\":\"{revision}\"");
-    let mut out = Vec::with_capacity(bytes.len() + field.len() + 1);
-    out.extend_from_slice(&bytes[..at]);
-    out.extend_from_slice(field.as_bytes());
-    if bytes.get(at) != Some(&b'}') {
-        out.push(b',');
+use podium_types::Resource;
+
+use crate::patch::brief;
+
+/// The bytes with `"resourceVersion"` (if one is given) as the first field of the top-level `metadata`, and managers in full; `None`
+/// if there is no such object.
+pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
+    let metadata = behind(bytes, 1, b"\"metadata\":{")?;
+    let version =
+        revision.map(|revision| format!("\"resourceVersion\":\"{revision}\"")).unwrap_or_default();
+    let comma = if version.is_empty() || bytes.get(metadata) == Some(&b'}') { "" } else { "," };
+    let mut out = Vec::with_capacity(bytes.len() + 512);
+    out.extend_from_slice(&bytes[..metadata]);
+    out.extend_from_slice(version.as_bytes());
+    out.extend_from_slice(comma.as_bytes());
+    let mut rest = metadata;
+    if let Some(list) = behind(bytes, metadata, b"\"managedFields\":")
+        && bytes[list..].starts_with(brief::BEGINNING)
+    {
+        let end = list + length(&bytes[list..])?;
+        let created = behind(bytes, metadata, b"\"creationTimestamp\":\"").and_then(|start| {
+            std::str::from_utf8(bytes[start..].split(|byte| *byte == b'"').next()?).ok()
+        });
+        let (kind, apart) = (&resource.kind, resource.definition.has_status());
+        let created = created.unwrap_or_default();
+        let managers = brief::in_full(kind, apart, &bytes[list..end], bytes, created)?;
+        out.extend_from_slice(&bytes[metadata..list]);
+        out.extend_from_slice(managers.as_bytes());
+        rest = end;
     }
-    out.extend_from_slice(&bytes[at..]);
+    out.extend_from_slice(&bytes[rest..]);
     Some(out)
 }
 
-/// The index behind the `{` of the top-level `metadata`.
-fn metadata_start(bytes: &[u8]) -> Option<usize> {
-    const FIELD: &[u8] = b"\"metadata\":{";
+/// The top-level `metadata` in the bytes of an object.
+pub(super) fn metadata(bytes: &[u8]) -> Option<&[u8]> {
+    let start = behind(bytes, 1, b"\"metadata\":")?;
+    bytes.get(start..start + length(&bytes[start..])?)
+}
+
+/// The index behind a field of the object whose brace is before `start`. `field` is as much of it as is known: its name in quotes, the
+/// colon, and how its value begins.
+fn behind(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     let mut depth = 0_usize;
-    let mut at = 0;
+    let mut at = start;
     while let Some(byte) = bytes.get(at) {
         match byte {
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth = depth.checked_sub(1)?,
             b'"' => {
-                // Canonical JSON has no space, so a key at depth 1 follows `{` or `,`, which a value never does.
+                // Canonical JSON has no space, so a key follows `{` or `,`, which a value never does outside of lists.
                 let is_key = at > 0 && matches!(bytes[at - 1], b'{' | b',');
-                if depth == 1 && is_key && bytes[at..].starts_with(FIELD) {
-                    return Some(at + FIELD.len());
+                if depth == 0 && is_key && bytes[at..].starts_with(field) {
+                    return Some(at + field.len());
                 }
                 at = string_end(bytes, at)?;
             }
@@ -39,6 +65,23 @@ fn metadata_start(bytes: &[u8]) -> Option<usize> {
         at += 1;
     }
     None
+}
+
+/// The length of the object or list with which the bytes begin.
+fn length(bytes: &[u8]) -> Option<usize> {
+    let (mut depth, mut at) = (0_usize, 0);
+    loop {
+        match bytes.get(at)? {
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth = depth.checked_sub(1)?,
+            b'"' => at = string_end(bytes, at)?,
+            _ => {}
+        }
+        at += 1;
+        if depth == 0 {
+            return Some(at);
+        }
+    }
 }
 
 /// The index of the closing quote of the string that begins at `at`.
@@ -55,15 +98,24 @@ fn string_end(bytes: &[u8], at: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use podium_types::canonical;
+    use podium_types::{Resource, canonical, kinds};
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
-    use super::with_resource_version;
+    use super::{metadata, served};
+
+    fn resource(kind: &str) -> &'static Resource {
+        kinds::served().iter().find(|it| it.kind.name == kind).expect("served")
+    }
 
     fn spliced(object: &Value) -> Value {
-        let bytes = with_resource_version(&canonical::encode(object), 7).expect("has metadata");
-        serde_json::from_slice(&bytes).expect("is JSON")
+        let bytes = served(&canonical::encode(object), Some(7), resource("Pod"));
+        let bytes = bytes.expect("has metadata");
+        let whole: Value = serde_json::from_slice(&bytes).expect("is JSON");
+        let part: Value =
+            serde_json::from_slice(metadata(&bytes).expect("metadata")).expect("JSON");
+        assert_eq!(part, whole["metadata"]);
+        whole
     }
 
     #[test]
@@ -81,8 +133,32 @@ mod tests {
             spliced(&json!({"metadata": {}})),
             json!({"metadata": {"resourceVersion": "7"}})
         );
-        assert!(with_resource_version(br#"{"kind":"x"}"#, 1).is_none());
-        assert!(with_resource_version(br#"{"a":"metadata"#, 1).is_none());
+        assert!(served(br#"{"kind":"x"}"#, Some(1), resource("Pod")).is_none());
+        assert!(served(br#"{"a":"metadata"#, Some(1), resource("Pod")).is_none());
+    }
+
+    #[test]
+    fn managers_in_brief_are_told_in_full() {
+        let object = json!({
+            "apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": "n"}, "status": {"phase": "Running"},
+            "metadata": {"name": "p", "creationTimestamp": "2026-11-21T10:00:00Z", "labels": {"a": "]"},
+                "managedFields": [{"manager": "m\"]"}, {"manager": "k", "subresource": "status", "time": "t"}]},
+        });
+        let main =
+            json!({"f:metadata": {"f:labels": {".": {}, "f:a": {}}}, "f:spec": {"f:nodeName": {}}});
+        let status = json!({"f:status": {"f:phase": {}}});
+        let entry = |fields: Value| json!({"apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields, "operation": "Update"});
+        let (mut first, mut second) = (entry(main), entry(status));
+        first["manager"] = json!("m\"]");
+        first["time"] = json!("2026-11-21T10:00:00Z");
+        second["manager"] = json!("k");
+        second["subresource"] = json!("status");
+        second["time"] = json!("t");
+        let mut wanted = object.clone();
+        wanted["metadata"]["managedFields"] = json!([first, second]);
+        wanted["metadata"]["resourceVersion"] = json!("7");
+        assert_eq!(spliced(&object), wanted);
+        assert_eq!(spliced(&wanted), wanted, "what is full stays as it is");
     }
 
     proptest! {

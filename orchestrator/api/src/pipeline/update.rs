@@ -9,25 +9,32 @@ use podium_types::{Kind, canonical, object, schema, strategy, validation};
 use serde_json::Value;
 
 use super::create::{other_name, settle_namespace};
+use super::managed::Owners;
 use super::read::check_verb;
 use super::room::{self, Growth};
 use super::served::parse;
 use super::write::Write;
 use super::{
     FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation,
-    charge, decode, delete, scale,
+    charge, decode, delete, managed, scale,
 };
-use crate::admission::{Operation as Doing, Review};
+use crate::admission::{Operation as Doing, Review, Warnings};
 use crate::auth::User;
 use crate::bugs::Bug;
-use crate::patch::{Patch, PatchError};
+use crate::patch::{Managers, Patch, PatchError};
 use crate::status::Status;
 
-/// What an object shall become, in its served form.
-struct Wanted {
-    object: Value,
-    warnings: Vec<String>,
+/// What an object shall become.
+pub(super) struct Wanted {
+    /// In its served form; with `managers` in its stored one.
+    pub(super) object: Value,
+    pub(super) warnings: Vec<String>,
+    /// Who owns what of it, if that is settled.
+    pub(super) managers: Option<Managers>,
 }
+
+/// Makes it of the object as it is stored, and as the client sees it.
+pub(super) type Wish<'a> = dyn Fn(&Value, &Value) -> Result<Wanted, Status> + Send + Sync + 'a;
 
 impl Pipeline {
     /// Replaces an object, or a part of it. With a resourceVersion only if it is still at that one.
@@ -44,8 +51,9 @@ impl Pipeline {
         self.authorize_target(user, "update", target).await?;
         check_verb(target, Verb::Update)?;
         let decoded = decode::decode(target.kind(), input, options.field_validation)?;
-        let wanted = |_: &Value| {
-            Ok(Wanted { object: decoded.object.clone(), warnings: decoded.warnings.clone() })
+        let wanted = |_: &Value, _: &Value| {
+            let (object, warnings) = (decoded.object.clone(), decoded.warnings.clone());
+            Ok(Wanted { object, warnings, managers: None })
         };
         self.change(user, target, options, &wanted).await
     }
@@ -64,17 +72,25 @@ impl Pipeline {
         self.authorize_target(user, "patch", target).await?;
         check_verb(target, Verb::Patch)?;
         let kind = target.kind();
-        let wanted = |present: &Value| apply_patch(kind, present, patch, options.field_validation);
+        let validation = options.field_validation;
+        let wanted = |stored: &Value, present: &Value| {
+            if !patch.names_managers() {
+                return apply_patch(kind, present, patch, validation);
+            }
+            let mut present = present.clone();
+            managed::tell(&target.resource.definition, stored, &mut present);
+            apply_patch(kind, &present, patch, validation)
+        };
         self.change(user, target, options, &wanted).await
     }
 
     /// Makes `wanted` of the present object until nobody else was faster.
-    async fn change(
+    pub(super) async fn change(
         &self,
         user: &User,
         target: &Target<'_>,
         options: &WriteOptions,
-        wanted: &(dyn Fn(&Value) -> Result<Wanted, Status> + Send + Sync),
+        wanted: &Wish<'_>,
     ) -> Result<Written, Status> {
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
@@ -84,18 +100,22 @@ impl Pipeline {
             let mut stored = parse(&record);
             object::set_resource_version(&mut stored, Some(record.mod_revision.0));
             let present = present(target, &stored);
-            let Wanted { object, warnings } = wanted(&present)?;
-            self.check_identity(target, &object, &present)?;
-            let mut object = whole(target, object, &stored);
+            let mut wanted = wanted(&stored, &present)?;
+            let mut warnings = std::mem::take(&mut wanted.warnings);
+            self.check_identity(target, &wanted.object, &present)?;
+            if wanted.managers.is_none() {
+                wanted.object = whole(target, wanted.object, &stored);
+            }
             // A status is all that its writer says; the rest of the object is everybody's.
             if part_of(target) != Some("status") {
                 let kind = &target.resource.definition.forms[0].kind;
-                schema::keep_foreign(&kind.schema, &mut object, &stored);
+                schema::keep_foreign(&kind.schema, &mut wanted.object, &stored);
             }
-            let mut draft =
-                self.draft(user, target, object, &stored, &view, options.dry_run).await?;
+            let (mut draft, said) =
+                self.draft(user, target, wanted, &stored, &view, options).await?;
+            warnings.extend(said);
             if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
-                charge::keep_status(&mut draft, &stored);
+                charge::keep_status(&mut draft, &stored, part_of(target) == Some("status"));
             }
             let answer = |pipeline: &Self, draft: Value, revision: u64| {
                 let mut written = pipeline.written(target, draft, Some(revision), warnings.clone());
@@ -108,8 +128,8 @@ impl Pipeline {
             if encoded.as_slice() == &record.value[..] {
                 return Ok(answer(self, draft, record.mod_revision.0));
             }
-            let mut write = self.write(target, &draft, &stored, &record);
-            let growth = Growth::By(encoded.len().saturating_sub(record.value.len()));
+            let growth = Growth::By(managed::growth(&encoded, &record.value, &draft, &stored));
+            let mut write = self.write(target, (&draft, encoded), (&stored, &record), &view);
             let (quota, stored_as) = (self.config.store_bytes, target.resource.stored_as());
             write.end_at(room::limit(quota, user, stored_as, growth));
             let stays = !delete::is_finished(&target.resource, &draft);
@@ -168,28 +188,32 @@ impl Pipeline {
         }
     }
 
-    /// The object as it will be stored: completed, admitted, valid.
+    /// The object as it will be stored: completed, admitted, valid. With it, what the client is to hear.
     async fn draft(
         &self,
         user: &User,
         target: &Target<'_>,
-        mut object: Value,
+        wanted: Wanted,
         stored: &Value,
         view: &View,
-        dry_run: bool,
-    ) -> Result<Value, Status> {
-        let resource = &target.resource;
-        let part = part_of(target);
+        options: &WriteOptions,
+    ) -> Result<(Value, Vec<String>), Status> {
+        let (resource, warnings) = (&target.resource, Warnings::default());
+        let (part, mut object) = (part_of(target), wanted.object);
         resource.rules().set_defaults(&mut object);
         for field in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"]
         {
             let value = object::at(stored, &["metadata", field]);
             object::set_metadata(&mut object, field, (!value.is_null()).then(|| value.clone()));
         }
-        for field in ["managedFields", "selfLink"] {
-            object::set_metadata(&mut object, field, None);
-        }
+        object::set_metadata(&mut object, "selfLink", None);
+        let sent = managed::take(&mut object);
         strategy::prepare_update(&resource.definition, &mut object, stored, part);
+        self.authorize_signer(user, target, stored).await?;
+        let owners = match wanted.managers {
+            Some(managers) => Owners::Known(managers),
+            None => self.owners_of_change(user, target, options, sent, (stored, &object)),
+        };
         let review = Review {
             user,
             operation: Doing::Update,
@@ -199,30 +223,31 @@ impl Pipeline {
             old: Some(stored),
             state: view,
             now: self.now(),
-            dry_run,
+            dry_run: options.dry_run,
+            warnings: &warnings,
         };
         self.mutate(review, &mut object).await?;
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
         let causes = match part {
-            Some("status") => validation::update_status(&resource.definition, &object, stored),
-            Some(_) => Vec::new(),
+            Some(part) => validation::update_part(&resource.definition, part, &object, stored),
             None => validation::update(&resource.definition, &object, stored),
         };
         if !causes.is_empty() {
             return Err(Status::invalid(&resource.kind, target.name, &causes));
         }
         self.admit(review, &object).await?;
+        owners.note(&resource.definition, &mut object);
         // The version is the record's, not the object's.
         object::set_resource_version(&mut object, None);
-        Ok(object)
+        Ok((object, warnings.take()))
     }
 
     fn write(
         &self,
         target: &Target<'_>,
-        draft: &Value,
-        stored: &Value,
-        record: &Arc<Record>,
+        (draft, encoded): (&Value, Vec<u8>),
+        (stored, record): (&Value, &Arc<Record>),
+        view: &View,
     ) -> Write {
         let stored_as = target.resource.stored_as();
         let key = record.key.clone();
@@ -232,16 +257,19 @@ impl Pipeline {
         } else {
             write.rest_on(record);
         }
-        let had = allocation::of(stored_as, stored);
-        if delete::is_finished(&target.resource, draft) {
+        let stays = !delete::is_finished(&target.resource, draft);
+        self.settle_claims(
+            stored_as,
+            &key,
+            (Some(stored), stays.then_some(draft)),
+            view,
+            &mut write,
+        );
+        if stays {
+            write.put(key, encoded);
+        } else {
             write.delete(key);
-            allocation::release(&had, &mut write);
-            return write;
         }
-        let has = allocation::of(stored_as, draft);
-        write.put(key.clone(), canonical::encode(draft));
-        allocation::take(&self.config, &key, &(&has - &had), &mut write);
-        allocation::release(&(&had - &has), &mut write);
         write
     }
 }
@@ -303,5 +331,5 @@ fn apply_patch(
         let message = format!("Invalid value: {:?}: {error}", patch.to_string());
         Status::invalid_field(" \"\"", "patch", "FieldValueInvalid", &message)
     })?;
-    Ok(Wanted { object: decoded.object, warnings: decoded.warnings })
+    Ok(Wanted { object: decoded.object, warnings: decoded.warnings, managers: None })
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use podium_store::{Guard, Operation, Record, TRANSACTION_LIMIT_BYTES};
 
 use super::charge::Turn;
+use crate::admission::Warnings;
 
 /// A store takes twice as many operations; but what is written first shall not wait for long.
 const MOST_OPERATIONS: usize = 512;
@@ -21,6 +22,8 @@ pub(super) struct Write {
     pub(super) turn: Turn,
     /// The most bytes that the store may hold behind it.
     pub(super) limit: Option<u64>,
+    /// What the client is to hear about it.
+    pub(super) warnings: Warnings,
     bytes: usize,
 }
 

@@ -224,6 +224,9 @@ fn first_objects_are_made_once() {
         let key = ObjectKey::new(resources::ENDPOINT_SLICES, "default", "kubernetes");
         let slice = world.get(&key).await.expect("found");
         assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.0.2.16"]));
+        let key = ObjectKey::new(resources::ENDPOINTS, "default", "kubernetes");
+        let endpoints = world.get(&key).await.expect("found");
+        assert_eq!(endpoints["subsets"][0]["addresses"], json!([{"ip": "10.0.2.16"}]));
     });
 }
 

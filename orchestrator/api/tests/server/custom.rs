@@ -9,7 +9,7 @@ use super::*;
 
 const GADGETS: &str = "/apis/example.org/v1beta1/namespaces/default/gadgets";
 
-fn gadget() -> Definition {
+pub(super) fn gadget() -> Definition {
     let schema = json!({"type": "object", "properties": {
         "spec": {"type": "object", "properties": {"size": {"type": "integer"}}},
         "status": {"type": "object", "properties": {"ready": {"type": "boolean"}}},

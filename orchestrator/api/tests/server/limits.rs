@@ -91,9 +91,11 @@ async fn one_connection_with_many_half_sent_bodies_is_answered_no() {
         }
     });
     let answers = timeout(DEADLINE, futures::future::join_all(posts)).await.expect("in time");
-    for answer in answers {
-        assert_eq!(answer.expect("an answer").status(), 401);
-    }
+    let codes = answers.into_iter().map(|answer| answer.expect("an answer").status().as_u16());
+    let codes: Vec<u16> = codes.collect();
+    // So many at a time are heard out; the others are told to come back.
+    assert!(codes.iter().all(|code| [401, 429].contains(code)), "{codes:?}");
+    assert!(codes.iter().filter(|code| **code == 401).count() >= 8, "{codes:?}");
     assert_eq!(server.get("/api/v1/namespaces", &[]).await.0, 200);
     server.stop().await;
 }

@@ -21,7 +21,7 @@ const IMAGE_BYTES: usize = 8 << 20;
 
 /// One machine that takes images with the right digest, unless they begin with an X.
 #[derive(Default)]
-struct Machines {
+pub(super) struct Machines {
     taken_bytes: Mutex<usize>,
 }
 

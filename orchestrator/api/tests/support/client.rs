@@ -13,9 +13,9 @@ use podium_api::pipeline::Config;
 use podium_api::registry::Registry;
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::PodStreams;
-use podium_api::{Pipeline, bootstrap};
+use podium_api::{Pipeline, bootstrap, tokens};
 use podium_store::disk::os::OsDisk;
-use podium_store::{Alone, Member, MemberId, Store, StoreHandle, TokioRuntime};
+use podium_store::{Alone, Member, MemberId, Store, StoreHandle, TokioRuntime, TransactionId};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::oneshot;
@@ -39,6 +39,7 @@ pub struct Running {
     pub address: SocketAddr,
     pub registry: Registry,
     pub server: Arc<Server>,
+    pub pipeline: Pipeline,
     stop: Option<oneshot::Sender<()>>,
     served: JoinHandle<()>,
     _folder: tempfile::TempDir,
@@ -70,7 +71,10 @@ impl Running {
         let store: Arc<dyn StoreHandle> = Arc::new(store);
         let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
         let pipeline = Pipeline::new(store, clock, ids, Config::default());
-        bootstrap::ensure(&pipeline, &[[127, 0, 0, 1].into()], 6443).await.expect("first objects");
+        bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], 6443).await.expect("first objects");
+
+        let keys = tokens::beginning(TransactionId(1)).expect("keys");
+        pipeline.store().submit(keys).await.expect("committed");
 
         let pki = Pki::new();
         let acceptor = TlsAcceptor::from(Arc::new(pki.server_config()));
@@ -84,12 +88,12 @@ impl Running {
             parameter: "",
             answer: Box::new(|_| std::thread::current().name().map(Value::from)),
         };
-        let server = Server::with_limits(pipeline, streams, Some(thread), limits);
+        let server = Server::with_limits(pipeline.clone(), streams, Some(thread), limits);
         let served =
             tokio::spawn(serve(listener, acceptor, server.clone(), pki.admin_key(), async {
                 let _ = stopped.await;
             }));
-        Self { pki, address, registry, server, stop: Some(stop), served, _folder: folder }
+        Self { pki, address, registry, server, pipeline, stop: Some(stop), served, _folder: folder }
     }
 
     /// Stops the server and waits until it has closed.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_api::auth::UID_ATTRIBUTE;
 use podium_api::auth::certificate::AdminKey;
 use podium_api::http::{TlsParts, tls_config};
 use rcgen::{
@@ -61,7 +62,16 @@ impl Pki {
 
     /// A certificate of the authority.
     pub fn identity(&self, name: &str, groups: &[&str]) -> Identity {
+        self.identity_of(name, groups, "")
+    }
+
+    /// The same with a uid; none if it is empty.
+    pub fn identity_of(&self, name: &str, groups: &[&str], uid: &str) -> Identity {
         let mut params = CertificateParams::default();
+        if !uid.is_empty() {
+            let attribute = DnType::CustomDnType(UID_ATTRIBUTE.to_vec());
+            params.distinguished_name.push(attribute, uid);
+        }
         params.distinguished_name.push(DnType::CommonName, name);
         for group in groups {
             params.distinguished_name.push(DnType::OrganizationName, *group);

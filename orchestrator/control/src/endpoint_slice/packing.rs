@@ -21,9 +21,9 @@ use crate::world::{SERVICE_NAME, World};
 /// The most endpoints of a slice: a change of one endpoint rewrites its slice, so they are kept small.
 pub const MOST: usize = 100;
 
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-const US: &str = "endpointslice-controller.k8s.io";
-const HEADLESS: &str = "service.kubernetes.io/headless";
+pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+pub(crate) const US: &str = "endpointslice-controller.k8s.io";
+pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
 
 struct Slice<'a> {
     object: &'a Object,
@@ -63,6 +63,13 @@ fn abandoned<'a>(world: &'a World, service: &'a Object) -> impl Iterator<Item = 
     })
 }
 
+/// Whether a slice is one that a controller manages for this very owner, and stays.
+pub(crate) fn is_of(slice: &Object, owner: &Object, controller: &str) -> bool {
+    let managed = slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == controller);
+    let owned = slice.metadata.owners.iter().any(|it| it.uid == owner.metadata.uid);
+    managed && owned && !slice.terminating()
+}
+
 /// The slices of this very Service that this controller manages, by shape.
 fn ours<'a>(
     world: &'a World,
@@ -73,9 +80,7 @@ fn ours<'a>(
     for object in world.slices_of(&service.key.namespace, &service.key.name) {
         let Some(before) = EndpointSlice::of(&object.view) else { continue };
         let present = &*object.metadata.labels;
-        let managed = present.get(MANAGED_BY).is_some_and(|by| by == US);
-        let owned = object.metadata.owners.iter().any(|owner| owner.uid == service.metadata.uid);
-        if !managed || !owned || object.terminating() {
+        if !is_of(object, service, US) {
             continue;
         }
         let shape = (before.address_type.clone(), before.ports.clone().unwrap_or_default());
@@ -137,7 +142,7 @@ fn target(endpoint: &Endpoint) -> &str {
     target.and_then(|target| target.uid.as_deref()).unwrap_or_default()
 }
 
-fn delete(slice: &Object) -> Step {
+pub(crate) fn delete(slice: &Object) -> Step {
     Step::Delete {
         key: (*slice.key).clone(),
         uid: slice.uid().to_owned(),
@@ -204,21 +209,25 @@ impl Fresh<'_> {
     }
 
     fn name(&mut self) -> String {
-        let (namespace, base) = (&self.service.key.namespace, &self.service.key.name);
-        let present: Vec<String> = self
-            .world
-            .slices_of(namespace, base)
-            .map(|slice| format!("{}@{}", slice.key.name, slice.revision))
-            .collect();
-        loop {
-            self.made += 1;
-            let made = self.made.to_string();
-            let mut parts = vec![self.service.uid(), made.as_str()];
-            parts.extend(present.iter().map(String::as_str));
-            let name = derived::join(base, '-', &derived::digest(&parts), 5);
-            if self.world.named::<EndpointSlice>(namespace, &name).is_none() {
-                return name;
-            }
+        new_name(self.world, self.service, &mut self.made)
+    }
+}
+
+/// A name for a new slice of a Service, or of the Endpoints that are called like it: a function of the slices that there are, and of how
+/// many have been `made` since.
+pub(crate) fn new_name(world: &World, owner: &Object, made: &mut usize) -> String {
+    let (namespace, base) = (&owner.key.namespace, &owner.key.name);
+    let present = world.slices_of(namespace, base);
+    let present: Vec<String> =
+        present.map(|slice| format!("{}@{}", slice.key.name, slice.revision)).collect();
+    loop {
+        *made += 1;
+        let number = made.to_string();
+        let mut parts = vec![owner.uid(), number.as_str()];
+        parts.extend(present.iter().map(String::as_str));
+        let name = derived::join(base, '-', &derived::digest(&parts), 5);
+        if world.named::<EndpointSlice>(namespace, &name).is_none() {
+            return name;
         }
     }
 }

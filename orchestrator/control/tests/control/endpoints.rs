@@ -111,6 +111,29 @@ fn named_port_with_two_numbers_makes_two_slices() {
 }
 
 #[test]
+fn ports_of_one_number_and_two_protocols_are_two() {
+    let mut cluster = cluster(1);
+    let mut service = objects::service("dns", "dns");
+    service["spec"]["ports"] = json!([
+        {"name": "udp", "port": 53, "targetPort": 5353, "protocol": "UDP"},
+        {"name": "tcp", "port": 53, "targetPort": 5353, "protocol": "TCP"},
+        {"name": "web", "port": 80, "targetPort": "web", "protocol": "TCP"},
+    ]);
+    cluster.put(service);
+    cluster.put(objects::pod("a", "dns", 10));
+    cluster.settle();
+    let ports = slices(&cluster).remove(0).ports.expect("ports").into_iter();
+    let ports: Vec<_> = ports.map(|it| (it.name, it.protocol, it.port)).collect();
+    let port = |name: &str, protocol: &str, number| {
+        (Some(name.to_owned()), Some(protocol.to_owned()), Some(number))
+    };
+    assert_eq!(
+        ports,
+        [port("tcp", "TCP", 5353), port("udp", "UDP", 5353), port("web", "TCP", 8080)]
+    );
+}
+
+#[test]
 fn headless_service_marks_its_slices_and_names_hosts() {
     let mut cluster = cluster(1);
     let mut headless = objects::service("db", "db");

@@ -309,6 +309,23 @@ fn pod_that_came_to_a_tainted_node_knowingly_gets_its_time() {
 }
 
 #[test]
+fn pod_stays_when_the_taint_is_taken_back_in_time() {
+    let mut cluster = led(3);
+    let mut pod = tolerating(None);
+    pod["spec"]["tolerations"] = json!([
+        {"key": "maintenance", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 60},
+    ]);
+    cluster.put(pod);
+    cluster.settle();
+    let taint = json!({"key": "maintenance", "effect": "NoExecute"});
+    cluster.patch(&node_key("n2"), None, json!({"spec": {"taints": [taint]}}));
+    cluster.settle_for(Duration::from_secs(50));
+    cluster.patch(&node_key("n2"), None, json!({"spec": {"taints": null}}));
+    cluster.settle_for(Duration::from_secs(1_000));
+    assert_eq!(pods_on(&cluster, "n2").len(), 1);
+}
+
+#[test]
 fn node_says_itself_that_it_is_not_ready_and_keeps_its_pods_for_a_while() {
     let mut cluster = led(3);
     cluster.put(objects::deployment("web", 6, "image:1"));

@@ -8,12 +8,12 @@
 
 use podium_api::auth;
 use rcgen::{
-    CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use time::OffsetDateTime;
 
-use super::{Authority, beginning, subject};
+use super::{Authority, beginning};
 
 /// Of a node's certificate. A machine that was removed keeps its certificate until then, so it is not long; a node that slept
 /// for longer gets the next one by its identity key.
@@ -36,6 +36,18 @@ pub(crate) enum CertifyError {
     Date(#[source] anyhow::Error),
 }
 
+/// As the API's authorizer knows a node, and no later machine of its name.
+fn subject(node: &str, identity: String) -> DistinguishedName {
+    let mut subject = super::subject(node);
+    subject.push(uid(), identity);
+    subject
+}
+
+/// The attribute of a subject that tells it from others who had the name.
+pub(super) fn uid() -> DnType {
+    DnType::CustomDnType(auth::UID_ATTRIBUTE.to_vec())
+}
+
 impl Authority {
     /// A certificate for the node of this name, which has proven to be it by `identity`, its public key; in PEM.
     pub(crate) fn certify(
@@ -55,6 +67,17 @@ impl Authority {
         request: &[u8],
         until: OffsetDateTime,
     ) -> Result<String, CertifyError> {
+        let subject = subject(node, auth::identity(identity));
+        self.certify_client(subject, request, until)
+    }
+
+    /// A certificate for whoever has the key of a request, in PEM. That it is the one whom the subject names, somebody else has found out.
+    pub(super) fn certify_client(
+        &self,
+        subject: DistinguishedName,
+        request: &[u8],
+        until: OffsetDateTime,
+    ) -> Result<String, CertifyError> {
         if request.len() > REQUEST_BYTES_MAX {
             return Err(CertifyError::Large(request.len()));
         }
@@ -64,9 +87,7 @@ impl Authority {
             return Err(CertifyError::Algorithm);
         }
         let mut parameters = CertificateParams::default();
-        parameters.distinguished_name = subject(node);
-        let uid = DnType::CustomDnType(auth::UID_ATTRIBUTE.to_vec());
-        parameters.distinguished_name.push(uid, auth::identity(identity));
+        parameters.distinguished_name = subject;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         parameters.not_before = beginning().map_err(CertifyError::Date)?;

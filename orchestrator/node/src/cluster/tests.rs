@@ -306,6 +306,7 @@ async fn start(
         running: OsVersion::default(),
         slots: watch::channel(SlotsStatus::default()).1,
         keys: Vec::new(),
+        config: 1,
         note: disk.join("tried"),
     });
     let machine = ThisMachine {

@@ -22,6 +22,7 @@ use crate::credential::Keeper;
 use crate::directory::{self, Directory};
 use crate::enroller::Enroller;
 use crate::enrolment;
+use crate::tokens;
 use crate::voters::VoterKeyCache;
 use crate::worker::{self, AnyVoter, Remote};
 
@@ -68,6 +69,7 @@ pub(super) async fn voter(
     let key = cluster.identity.key.public().to_vec();
     let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true };
     let authority = Arc::new(Authority::obtain(&*state).await?);
+    tokens::prepare(Arc::clone(&state)).await;
     let node_pods = enrolment::enrol(&enrolment, &client, || state.local(), no_place).await;
     let directory = directory::follow(Arc::clone(&state), &cluster.voters);
     let admission = Enroller {

@@ -3,8 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::bail;
+use podium_api::admission::pod_security::Level;
 use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange};
-use podium_init::config::MachineConfig;
+use podium_api::tokens::ISSUER;
+use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;
 
 /// The cluster's DNS is the tenth address of services.
@@ -49,7 +51,7 @@ fn first(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
     }
 }
 
-/// What the API hands out of the config's ranges, and how many objects it takes.
+/// What the API hands out of the config's ranges, how many objects it takes, and what pods may ask for.
 pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<PipelineConfig> {
     let (pods, services) =
         (config.cluster.pod_cidr.network(), config.cluster.service_cidr.network());
@@ -63,6 +65,12 @@ pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<Pipeline
             node_prefix: NODE_PREFIX_LENGTH.max(pods.prefix_length),
         }),
         store_bytes: u64::from(config.cluster.store_mib) * 1024 * 1024,
+        pod_security: match config.cluster.pod_security {
+            None | Some(PodSecurity::Privileged) => Level::Privileged,
+            Some(PodSecurity::Baseline) => Level::Baseline,
+            Some(PodSecurity::Restricted) => Level::Restricted,
+        },
+        issuer: config.cluster.issuer.clone().unwrap_or_else(|| ISSUER.to_owned()),
         ..PipelineConfig::default()
     })
 }

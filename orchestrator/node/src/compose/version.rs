@@ -15,7 +15,11 @@ use crate::withdrawal::Progress;
 
 impl Parts {
     /// What tells whether this node serves.
-    pub(super) fn to_look_at(&self, progress: &Arc<Progress>) -> anyhow::Result<health::Parts> {
+    pub(super) fn to_look_at(
+        &self,
+        progress: &Arc<Progress>,
+        overlay: watch::Receiver<bool>,
+    ) -> anyhow::Result<health::Parts> {
         let addresses = self.machine.addresses.clone();
         Ok(health::Parts {
             name: self.name.clone(),
@@ -23,6 +27,7 @@ impl Parts {
             mirror: self.mirror.clone(),
             client: Arc::clone(&self.client),
             progress: Arc::clone(progress),
+            overlay,
             api: ApiDoor::new(&self.authority_pem, addresses, API_PORT)?,
             names: SocketAddr::from((self.ranges.dns, 53)),
         })
@@ -52,6 +57,7 @@ impl Parts {
             running: self.machine_status.version.parse().unwrap_or_default(),
             slots: self.machine.slots.clone(),
             keys,
+            config: self.config.level(),
             note: Path::new(STATE).join("os").join("tried"),
         });
         tokio::spawn(Arc::clone(&os).run(registered));

@@ -72,7 +72,7 @@ impl Voter {
             Arc::new(SystemIds),
             Config::default(),
         );
-        let server = [127, 0, 0, 1].into();
+        let server = [192, 0, 2, 1].into();
         bootstrap::ensure(&pipeline, &[server], 6443).await.expect("first objects");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let api = listener.local_addr().expect("an address");

@@ -65,6 +65,14 @@ mod tests {
             self.api.get(key)
         }
 
+        fn token<'a>(
+            &'a self,
+            account: &'a ObjectKey,
+            request: Value,
+        ) -> BoxFuture<'a, Result<Value, Refusal>> {
+            self.api.token(account, request)
+        }
+
         fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
             let other = self.other.lock().expect("nobody panics").take();
             Box::pin(async move {

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _};
-use podium_agent::{Agent, ExecOptions, LogError, StreamError};
+use podium_agent::{Agent, ExecOptions, LogError, LogOrigin, StreamError};
 use podium_api::Status;
 use podium_api::streams::{
-    Connection, ExecExit, ExecRequest, ExecSession, LogOptions, PodStreams, TerminalSize,
+    Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, PodStreams, TerminalSize,
 };
 use podium_types::object;
 use serde_json::Value;
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 /// The containers of this node.
@@ -29,7 +30,10 @@ impl PodStreams for Streams {
                 tail_lines: options.tail_lines,
                 limit_bytes: options.limit_bytes,
                 timestamps: options.timestamps,
-                stream: None,
+                stream: options.output.map(|output| match output {
+                    LogOutput::Stdout => LogOrigin::Stdout,
+                    LogOutput::Stderr => LogOrigin::Stderr,
+                }),
             };
             let (namespace, name) = (object::namespace(pod), object::name(pod));
             let opened = self.0.logs(namespace, name, &options.container, wanted).await;
@@ -76,10 +80,21 @@ impl PodStreams for Streams {
     ) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             let connected = self.0.connect(object::namespace(pod), object::name(pod), port).await;
-            let (reader, writer) = connected.map_err(|error| stream_status(&error))?.into_split();
-            Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
+            connected.map(connection).map_err(|error| stream_status(&error))
         })
     }
+
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(async move {
+            let reached = self.0.reach(object::namespace(pod), object::name(pod), port).await;
+            reached.map(connection).map_err(|error| stream_status(&error))
+        })
+    }
+}
+
+fn connection(stream: TcpStream) -> Connection {
+    let (reader, writer) = stream.into_split();
+    Connection { reader: Box::pin(reader), writer: Box::pin(writer) }
 }
 
 fn options(request: &ExecRequest) -> ExecOptions {
@@ -144,6 +159,8 @@ fn stream_status(error: &StreamError) -> Status {
         StreamError::NoPod
         | StreamError::NoContainer(..)
         | StreamError::NoSandbox(..)
+        | StreamError::NoAddress(..)
+        | StreamError::Address(..)
         | StreamError::Port { .. } => Status::bad_request(error.to_string()),
         _ => Status::internal(error),
     }

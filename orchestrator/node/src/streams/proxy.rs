@@ -106,4 +106,13 @@ impl PodStreams for PodStreamProxy {
             }
         })
     }
+
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(async move {
+            match self.elsewhere(pod) {
+                Some(node) => remote::reach(self.open(node).await?, pod, port).await,
+                None => self.local.reach(pod, port).await,
+            }
+        })
+    }
 }

@@ -5,7 +5,7 @@ use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{BootLog, ImageBody};
 use podium_api::streams::{
-    Connection, ExecExit, ExecRequest, ExecSession, LogOptions, TerminalSize,
+    Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, TerminalSize,
 };
 use podium_peer::frame::{self, FrameError};
 use podium_types::{OsImage, object};
@@ -27,7 +27,14 @@ pub(crate) async fn logs(
     pod: &Value,
     options: LogOptions,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    Ok(parts(open(session, Ask::Logs { pod: name(pod), options: options.into() }).await?))
+    let Some(output) = options.output else {
+        return Ok(parts(
+            open(session, Ask::Logs { pod: name(pod), options: options.into() }).await?,
+        ));
+    };
+    let errors = output == LogOutput::Stderr;
+    let ask = Ask::LogsOf { pod: name(pod), options: options.into(), errors };
+    Ok(parts(open_newer(session, ask).await?))
 }
 
 /// What the machine behind `session` has of a machine's words.
@@ -139,6 +146,16 @@ pub(crate) async fn connect(
     port: u16,
 ) -> Result<Connection, Status> {
     let (reader, writer) = split(open(session, Ask::Connect { pod: name(pod), port }).await?);
+    Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
+}
+
+/// The same at the pod's own address.
+pub(crate) async fn reach(
+    session: impl Session,
+    pod: &Value,
+    port: u16,
+) -> Result<Connection, Status> {
+    let (reader, writer) = split(open_newer(session, Ask::Reach { pod: name(pod), port }).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 

@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::io;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _};
+use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
 use podium_api::machines::MachineStreams;
-use podium_api::streams::{ExecSession, PodStreams, Reader, TerminalSize, Writer};
+use podium_api::streams::{
+    Connection, ExecSession, LogOptions, LogOutput, PodStreams, Reader, TerminalSize, Writer,
+};
 use podium_peer::frame::{self, FrameError};
 use podium_types::OsImage;
 use serde_json::{Value, json};
@@ -30,31 +32,26 @@ where
 {
     let opened = match frame::hear(&mut stream, FRAME_BYTES, PATIENCE).await? {
         Ask::Logs { pod, options } => {
-            let log = match streams.logs(&object(&pod), options.into()).await {
-                Ok(log) => log,
-                Err(status) => return refuse(&mut stream, status).await,
-            };
-            frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
-            return send_log(stream, log).await;
+            let log = streams.logs(&object(&pod), options.into()).await;
+            return give_log(stream, log).await;
+        }
+        Ask::LogsOf { pod, options, errors } => {
+            let output = if errors { LogOutput::Stderr } else { LogOutput::Stdout };
+            let options = LogOptions { output: Some(output), ..options.into() };
+            let log = streams.logs(&object(&pod), options).await;
+            return give_log(stream, log).await;
         }
         Ask::Connect { pod, port } => {
-            let connection = match streams.connect(&object(&pod), port).await {
-                Ok(connection) => connection,
-                Err(status) => return refuse(&mut stream, status).await,
-            };
-            frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
-            let mut connection = tokio::io::join(connection.reader, connection.writer);
-            return Ok(tokio::io::copy_bidirectional(&mut stream, &mut connection)
-                .await
-                .map(drop)?);
+            let connection = streams.connect(&object(&pod), port).await;
+            return join(stream, connection).await;
+        }
+        Ask::Reach { pod, port } => {
+            let connection = streams.reach(&object(&pod), port).await;
+            return join(stream, connection).await;
         }
         Ask::MachineLog { machine: name, options } => {
-            let log = match machine.log(&name, options).await {
-                Ok(log) => log,
-                Err(status) => return refuse(&mut stream, status).await,
-            };
-            frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
-            return send_log(stream, log).await;
+            let log = machine.log(&name, options).await;
+            return give_log(stream, log).await;
         }
         Ask::MachineReport { machine: name } => {
             let report = match machine.report(&name).await {
@@ -86,6 +83,36 @@ fn object(pod: &Pod) -> Value {
 
 async fn refuse<S: AsyncWrite + Unpin>(stream: &mut S, status: Status) -> Result<(), FrameError> {
     frame::say(stream, &Answer::from(status), PATIENCE).await
+}
+
+/// The session is the connection from here on.
+async fn join<S>(mut stream: S, connection: Result<Connection, Status>) -> Result<(), FrameError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let connection = match connection {
+        Ok(connection) => connection,
+        Err(status) => return refuse(&mut stream, status).await,
+    };
+    frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
+    let mut connection = tokio::io::join(connection.reader, connection.writer);
+    Ok(tokio::io::copy_bidirectional(&mut stream, &mut connection).await.map(drop)?)
+}
+
+async fn give_log<S>(
+    mut stream: S,
+    log: Result<BoxStream<'static, io::Result<Bytes>>, Status>,
+) -> Result<(), FrameError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    match log {
+        Ok(log) => {
+            frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
+            send_log(stream, log).await
+        }
+        Err(status) => refuse(&mut stream, status).await,
+    }
 }
 
 async fn send_log<S, L>(stream: S, mut log: L) -> Result<(), FrameError>

@@ -38,6 +38,10 @@ pub(super) enum Ask {
     MachineReport { machine: String },
     /// An image for its other slot. It is sent when it is asked for, and answered once more when it is there.
     MachineImage { machine: String, image: OsImage, bytes: u64 },
+    /// A port at the pod's own address.
+    Reach { pod: Pod, port: u16 },
+    /// What a container has written to one of its outputs.
+    LogsOf { pod: Pod, options: Logs, errors: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,8 +113,17 @@ pub(super) enum End {
 
 impl From<LogOptions> for Logs {
     fn from(options: LogOptions) -> Self {
-        let LogOptions { container, follow, previous, since, tail_lines, timestamps, limit_bytes } =
-            options;
+        // One output is asked for in another way.
+        let LogOptions {
+            container,
+            follow,
+            previous,
+            since,
+            tail_lines,
+            timestamps,
+            limit_bytes,
+            output: _,
+        } = options;
         let since = since.map(Timestamp::as_nanosecond);
         Self { container, follow, previous, since, tail_lines, timestamps, limit_bytes }
     }
@@ -120,7 +133,8 @@ impl From<Logs> for LogOptions {
     fn from(logs: Logs) -> Self {
         let Logs { container, follow, previous, since, tail_lines, timestamps, limit_bytes } = logs;
         let since = since.and_then(|since| Timestamp::from_nanosecond(since).ok());
-        Self { container, follow, previous, since, tail_lines, timestamps, limit_bytes }
+        let output = None;
+        Self { container, follow, previous, since, tail_lines, timestamps, limit_bytes, output }
     }
 }
 

@@ -73,19 +73,32 @@ fn unexpected() -> Refusal {
     Refusal { code: 500, reason: "InternalError".to_owned(), message }
 }
 
+/// The object that a voter has answered with.
+fn object_of(answer: Answer) -> Result<Option<Value>, Refusal> {
+    match answer {
+        Answer::Object(None) => Ok(None),
+        Answer::Object(Some(json)) => {
+            serde_json::from_slice(&json).map(Some).map_err(|_| unexpected())
+        }
+        Answer::Refused { code, reason, message } => Err(Refusal { code, reason, message }),
+        Answer::Done { .. } | Answer::Certified(_) | Answer::Members(_) => Err(unexpected()),
+    }
+}
+
 impl Client for Remote {
     fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>> {
+        Box::pin(async move { object_of(self.ask(&Ask::Get { key: key.into() }).await?) })
+    }
+
+    fn token<'a>(
+        &'a self,
+        account: &'a ObjectKey,
+        request: Value,
+    ) -> BoxFuture<'a, Result<Value, Refusal>> {
         Box::pin(async move {
-            match self.ask(&Ask::Get { key: key.into() }).await? {
-                Answer::Object(None) => Ok(None),
-                Answer::Object(Some(json)) => {
-                    serde_json::from_slice(&json).map(Some).map_err(|_| unexpected())
-                }
-                Answer::Refused { code, reason, message } => Err(Refusal { code, reason, message }),
-                Answer::Done { .. } | Answer::Certified(_) | Answer::Members(_) => {
-                    Err(unexpected())
-                }
-            }
+            let request = request.to_string().into_bytes();
+            let answer = self.ask(&Ask::Token { account: account.into(), request }).await?;
+            object_of(answer)?.ok_or_else(unexpected)
         })
     }
 

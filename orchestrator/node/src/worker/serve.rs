@@ -70,6 +70,9 @@ where
             Ask::Follow => return send_share(stream, desk, &visitor.node).await,
             Ask::Get { key } => get(pipeline, &user, &key.into()).await,
             Ask::Certify { request } => certify(&desk.authority, visitor, &request),
+            Ask::Token { account, request } => {
+                give_token(pipeline, &user, &account.into(), &request).await
+            }
             Ask::Members => Answer::Members(desk.members.borrow().clone()),
             call => make(pipeline, &user, call).await,
         };
@@ -85,6 +88,22 @@ async fn get(pipeline: &Pipeline, user: &User, key: &ObjectKey) -> Answer {
     match pipeline.get(user, &target, &ReadOptions::default()).await {
         Ok(served) => Answer::Object(Some(served.json().to_vec())),
         Err(status) if status.reason == "NotFound" => Answer::Object(None),
+        Err(status) => refused(status),
+    }
+}
+
+async fn give_token(
+    pipeline: &Pipeline,
+    user: &User,
+    account: &ObjectKey,
+    request: &[u8],
+) -> Answer {
+    let request = match serde_json::from_slice(request) {
+        Ok(request) => request,
+        Err(error) => return refused(Status::bad_request(format!("no TokenRequest: {error}"))),
+    };
+    match calls::token(pipeline, user, account, request).await {
+        Ok(answer) => Answer::Object(Some(answer.to_string().into_bytes())),
         Err(status) => refused(status),
     }
 }

@@ -53,6 +53,12 @@ pub(super) enum Ask {
     },
     /// Who belongs to the store; asked by one that does, and may not have heard that it does no more.
     Members,
+    /// A token of a ServiceAccount, for a pod of the node.
+    Token {
+        account: Key,
+        /// A TokenRequest; the answer is one, too.
+        request: Vec<u8>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,9 +268,11 @@ impl Ask {
                 grace_seconds,
                 propagation: Propagation::Background,
             },
-            Self::Follow | Self::Get { .. } | Self::Certify { .. } | Self::Members => {
-                return Err("this is no call".to_owned());
-            }
+            Self::Follow
+            | Self::Get { .. }
+            | Self::Certify { .. }
+            | Self::Members
+            | Self::Token { .. } => return Err("this is no call".to_owned()),
         })
     }
 }

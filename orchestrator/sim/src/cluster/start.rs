@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_api::User;
-use podium_store::{Config, Role, Store, StoreError, StoreHandle};
+use podium_api::{User, tokens};
+use podium_store::{
+    Config, Guard, Operation, Role, Store, StoreError, StoreHandle, Transaction, TransactionId,
+};
 
 use super::{Cluster, Load, SimStore, audit};
 use crate::access::Access;
@@ -66,11 +68,28 @@ fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
     drop(spawn(pulse.tables().clone().follow_slices(node, store.clone())));
     drop(spawn(pulse.tables().clone().follow_nodes(store.clone())));
     drop(spawn(lead::run(cluster.clone(), node, store.clone(), pulse)));
+    drop(spawn(give_keys(store.clone())));
     if let Some(host) = cluster.host(node) {
         let name = name_of(node);
         let user = User::system(&format!("node:{name}"));
         let access = Access::new(cluster.clone(), node, user);
         drop(spawn(agent::run(name, host, store.clone(), access)));
+    }
+}
+
+/// Gives the cluster keys for tokens, as every voter does, so that its pods have what pods have. Nobody asks for a token here, so it does
+/// not matter what the keys are.
+async fn give_keys(store: SimStore) {
+    while !tokens::are_given(&store.local()) {
+        let transaction = Transaction {
+            id: TransactionId(u128::from_be_bytes(*b"keys for tokens.")),
+            guards: vec![Guard::Absent(tokens::KEY.into())],
+            operations: vec![Operation::Put { key: tokens::KEY.into(), value: "{}".into() }],
+        };
+        if store.submit(transaction).await.is_ok() {
+            return;
+        }
+        Sleep::after(RETRY).await;
     }
 }
 

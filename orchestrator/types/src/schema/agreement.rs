@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::tree::{Field, Shape, Tree};
 use super::{FieldValidation, check, merge_of};
 use crate::k8s::DeepMerge;
-use crate::k8s::api::{autoscaling, core, policy};
+use crate::k8s::api::{authentication, autoscaling, core, policy};
 use crate::k8s::apimachinery::pkg::apis::meta;
 use crate::kind::Kind;
 use crate::kinds;
@@ -92,6 +92,8 @@ fn an_object_with_every_field_survives_decoding_and_its_typed_view() {
     survives::<Machine>(kind_of::<Machine>());
     survives::<ClusterUpgrade>(&Kind::built_in("podium.dev", "v1", "ClusterUpgrade"));
     survives::<autoscaling::v1::Scale>(&Kind::built_in("autoscaling", "v1", "Scale"));
+    let request = Kind::built_in("authentication.k8s.io", "v1", "TokenRequest");
+    survives::<authentication::v1::TokenRequest>(&request);
     survives::<core::v1::Binding>(&Kind::built_in("", "v1", "Binding"));
     survives::<policy::v1::Eviction>(&Kind::built_in("policy", "v1", "Eviction"));
     survives::<meta::v1::Status>(&Kind::machinery("Status"));
@@ -197,7 +199,8 @@ fn compare<T: DeepMerge + Serialize + DeserializeOwned>(kind: &Kind, different: 
 }
 
 /// k8s-openapi also merges lists that are maps or sets for server-side apply alone; a strategic patch replaces those.
-const APPLY_ONLY: [&str; 5] = [
+const APPLY_ONLY: [&str; 6] = [
+    "CertificateSigningRequestStatus.conditions",
     "NodePodPreemptionPolicy.disableResizePreemption",
     "PodStatus.nodeAllocatableResourceClaimStatuses",
     "PodStatus.volumeHealth",

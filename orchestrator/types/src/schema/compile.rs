@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use super::owners::{self, Owners};
 use super::tree::{Field, Shape, Tree, Type, Wire};
 use crate::kind::Name;
 
@@ -26,7 +27,8 @@ pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, Shape) {
 }
 
 fn field(name: &str, shape: Shape) -> Field {
-    Field { name: Name::Owned(name.to_owned()), shape, merge: None, wire: Wire::default() }
+    let name = Name::Owned(name.to_owned());
+    Field { name, shape, merge: None, owners: Owners::Usual, wire: Wire::default() }
 }
 
 #[derive(Default)]
@@ -60,6 +62,7 @@ impl Types {
                 let fields = fields.map(|it| Field { shape: self.borrow(&it.shape), ..it.clone() });
                 let fields = fields.collect();
                 self.all[place] = Type::new(ty.definition.clone(), fields);
+                self.all[place].whole = ty.whole;
                 Shape::Object(place)
             }
             plain => plain.clone(),
@@ -68,9 +71,11 @@ impl Types {
 
     fn fields(&mut self, owner: &str, schema: &Value) -> Vec<Field> {
         let properties = schema["properties"].as_object().into_iter().flatten();
-        properties
-            .map(|(name, schema)| field(name, self.shape(&format!("{owner}.{name}"), schema)))
-            .collect()
+        let field = |(name, schema): (&String, &Value)| Field {
+            owners: owners::of_custom(schema),
+            ..field(name, self.shape(&format!("{owner}.{name}"), schema))
+        };
+        properties.map(field).collect()
     }
 
     fn shape(&mut self, path: &str, schema: &Value) -> Shape {

@@ -2,6 +2,7 @@
 
 use super::Schema;
 use super::merge::Merge;
+use super::owners::{Owners, Parts};
 use super::tree::{Shape, Tree};
 
 /// How a strategic merge patch treats a list.
@@ -19,13 +20,14 @@ pub struct Cursor<'a> {
     tree: &'a Tree,
     shape: &'a Shape,
     merge: Option<Merge>,
+    owners: &'a Owners,
 }
 
 impl<'a> Cursor<'a> {
     /// The whole object of a kind.
     #[must_use]
     pub fn root(schema: &'a Schema) -> Self {
-        Self { tree: schema.tree(), shape: schema.root(), merge: None }
+        Self { tree: schema.tree(), shape: schema.root(), merge: None, owners: &Owners::Usual }
     }
 
     /// The field of that name, if this place is an object that has one, or the value under that key, if it is a map.
@@ -34,9 +36,10 @@ impl<'a> Cursor<'a> {
         match self.shape {
             Shape::Object(index) => {
                 let field = self.tree.ty(*index).field(name)?;
-                Some(Self { shape: &field.shape, merge: field.merge, ..self })
+                let (shape, merge, owners) = (&field.shape, field.merge, &field.owners);
+                Some(Self { shape, merge, owners, ..self })
             }
-            Shape::Map(values) => Some(Self { shape: values, merge: None, ..self }),
+            Shape::Map(_) => self.item(),
             _ => None,
         }
     }
@@ -46,10 +49,16 @@ impl<'a> Cursor<'a> {
     pub fn item(self) -> Option<Self> {
         match self.shape {
             Shape::List(items) | Shape::Map(items) => {
-                Some(Self { shape: items, merge: None, ..self })
+                Some(Self { shape: items, merge: None, owners: &Owners::Usual, ..self })
             }
             _ => None,
         }
+    }
+
+    /// What has owners of its own here.
+    #[must_use]
+    pub fn parts(self) -> Parts<'a> {
+        self.owners.parts(self.shape, |index| self.tree.ty(index))
     }
 
     /// Follows field names; passes through lists without a step of their own: `["spec", "containers", "ports"]`.

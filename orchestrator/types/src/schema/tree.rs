@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 
 use super::merge::{Merge, merge_of};
+use super::owners::{self, Owners};
 use super::unpacked;
 use crate::kind::Name;
 
@@ -37,6 +38,8 @@ pub(crate) struct Field {
     pub(crate) shape: Shape,
     /// How a strategic merge patch treats it, if anything is particular.
     pub(crate) merge: Option<Merge>,
+    /// Of what parts it has owners.
+    pub(crate) owners: Owners,
     pub(crate) wire: Wire,
 }
 
@@ -65,6 +68,8 @@ impl Wire {
 pub(crate) struct Type {
     /// `io.k8s.api.apps.v1.DeploymentSpec`
     pub(crate) definition: Name,
+    /// Whether it has one owner, wherever it stands.
+    pub(crate) whole: bool,
     /// By name.
     fields: Vec<Field>,
 }
@@ -72,7 +77,7 @@ pub(crate) struct Type {
 impl Type {
     pub(crate) fn new(definition: Name, mut fields: Vec<Field>) -> Self {
         fields.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Self { definition, fields }
+        Self { definition, whole: false, fields }
     }
 
     /// `DeploymentSpec`
@@ -88,6 +93,10 @@ impl Type {
 
     pub(crate) fn fields(&self) -> &[Field] {
         &self.fields
+    }
+
+    pub(super) fn fields_mut(&mut self) -> impl Iterator<Item = &mut Field> {
+        self.fields.iter_mut()
     }
 
     pub(crate) fn field(&self, name: &str) -> Option<&Field> {
@@ -124,6 +133,12 @@ impl Tree {
         &self.types[index]
     }
 
+    /// The type of a definition, if it has fields.
+    pub(super) fn named(&self, definition: &str) -> Option<&Type> {
+        let found = self.types.binary_search_by(|ty| (*ty.definition).cmp(definition));
+        self.types.get(found.ok()?)
+    }
+
     /// The shape of a definition of the build script's.
     pub(crate) fn root(&self, definition: &str) -> &Shape {
         let found = self.types.binary_search_by(|ty| (*ty.definition).cmp(definition));
@@ -148,11 +163,15 @@ fn parse(text: &'static str) -> Tree {
             name: Name::Borrowed(name),
             shape: parse_shape(shape, &definitions),
             merge: merge_of(owner, name),
+            owners: Owners::Usual,
             wire: wire.map(Wire::parse).unwrap_or_default(),
         });
     }
     let types = definitions.iter().zip(fields);
-    Tree::new(types.map(|(name, fields)| Type::new(Name::Borrowed(name), fields)).collect())
+    let mut types: Vec<_> =
+        types.map(|(name, fields)| Type::new(Name::Borrowed(name), fields)).collect();
+    owners::complete(&mut types);
+    Tree::new(types)
 }
 
 fn parse_shape(text: &str, definitions: &[&str]) -> Shape {

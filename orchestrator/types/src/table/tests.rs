@@ -176,3 +176,22 @@ fn nodes_machines_and_events_show_what_they_report() {
         text
     );
 }
+
+#[test]
+fn what_belongs_to_others_says_to_whom() {
+    let address = json!({"metadata": {"name": "10.96.0.1"}, "spec": {"parentRef": {"resource": "services", "namespace": "default", "name": "kubernetes"}}});
+    assert_eq!(line(of("IPAddress"), &address), "10.96.0.1 | services/default/kubernetes");
+    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "u", "controller": true});
+    let revision =
+        json!({"metadata": {"name": "web-1", "ownerReferences": [owner]}, "revision": 3});
+    assert_eq!(
+        line(of("ControllerRevision"), &revision),
+        "web-1 | statefulset.apps/web | 3 | <unknown>"
+    );
+    let addresses = ["10.0.0.1", "10.0.0.2"].map(|ip| json!({"ip": ip}));
+    let endpoints = json!({"metadata": {"name": "web"}, "subsets": [{"addresses": addresses, "ports": [{"port": 80}, {"port": 81}]}]});
+    assert_eq!(
+        line(of("Endpoints"), &endpoints),
+        "web | 10.0.0.1:80,10.0.0.2:80,10.0.0.1:81 + 1 more... | <unknown>"
+    );
+}

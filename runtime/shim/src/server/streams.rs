@@ -45,6 +45,36 @@ impl Server {
         if !self.containers[index].pump(stream, &mut self.buffer, time::now()) {
             self.close_output(number, stream);
         }
+        self.pace(index);
+    }
+
+    /// A client that was late takes more.
+    pub(super) fn catch_up(&mut self, client: u64) {
+        let Some(Mode::Attached(number)) = self.clients.get(&client).map(|client| client.mode)
+        else {
+            return;
+        };
+        let Some(index) = self.index(number) else { return };
+        let attachments = self.containers[index].attachments.iter_mut();
+        attachments.filter(|it| it.client == client).for_each(Attachment::flush);
+        self.pace(index);
+    }
+
+    /// Reads no faster from a container than those take it who are attached: what they get is whole.
+    fn pace(&mut self, index: usize) {
+        let container = &mut self.containers[index];
+        let mut waits = false;
+        for attachment in &mut container.attachments {
+            waits |= attachment.watch(&mut self.poll);
+        }
+        if waits != container.waits {
+            container.waits = waits;
+            // The end of a stream is told all the same.
+            let flags = if waits { EventFlags::empty() } else { EventFlags::IN };
+            for output in &container.outputs {
+                self.poll.change(&output.fd, output.number, flags);
+            }
+        }
     }
 
     /// Reads everything that a stream holds, when nobody is left to write more.
@@ -72,8 +102,12 @@ impl Server {
         let Some(index) = self.index(number) else { return };
         self.close_input(index);
         self.containers[index].terminal = None;
-        let attached: Vec<u64> =
-            self.containers[index].attachments.iter().map(|attachment| attachment.client).collect();
+        let attachments = self.containers[index].attachments.iter_mut();
+        let left = attachments.map(|attachment| {
+            attachment.leave_rest();
+            attachment.client
+        });
+        let attached: Vec<u64> = left.collect();
         for client in attached {
             self.forget_client(client);
         }
@@ -127,10 +161,13 @@ impl Server {
             return;
         };
         let attachment = attachments.remove(position);
-        if let Some((at, stdin)) = attachment.stdin {
-            self.poll.remove(&stdin, at);
+        let typed = attachment.stdin.is_some();
+        attachment.part(&mut self.poll);
+        if typed {
             self.input_source_ended(index);
         }
+        // The others may have waited for it.
+        self.pace(index);
     }
 
     /// Nobody types any more: standard input ends if it was to serve one client only.

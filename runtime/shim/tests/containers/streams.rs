@@ -150,11 +150,35 @@ fn attached_client_types_and_reads_and_the_log_has_it_too() {
     let mut rest = String::new();
     read.read_to_string(&mut rest).unwrap();
     writer.join().unwrap().unwrap();
-    // Who attaches may lose what it does not take in time, the log may not.
-    assert!(rest.starts_with("xxx"));
+    assert!(rest == "x".repeat(300_000) + "end\n", "{} bytes came", rest.len());
     attachment.wait().unwrap();
     assert_eq!(pod.wait_for_exit("a").code, 0);
     assert_eq!(pod.logged("a", "stdout").len(), "got first\n".len() + 300_000 + "end\n".len());
+}
+
+#[test]
+fn client_that_reads_late_gets_everything_and_one_that_is_gone_holds_up_nobody() {
+    let pod = TestPod::start();
+    let mut config = pod.container("a", "seq 1 100000; echo end");
+    config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false };
+    pod.client().create(config).unwrap();
+    let (mut read, stdout) = std::io::pipe().unwrap();
+    let null = fs::File::options().read(true).write(true).open("/dev/null").unwrap();
+    let late = pod.client().attach("a", [null.as_fd(), stdout.as_fd(), null.as_fd()]).unwrap();
+    drop(stdout);
+    let (unread, stdout) = std::io::pipe().unwrap();
+    let _gone = pod.client().attach("a", [null.as_fd(), stdout.as_fd(), null.as_fd()]).unwrap();
+    drop((unread, stdout));
+    pod.client().start("a").unwrap();
+    // The log holds what has been read of the container, which is as much as the late one can take, and no more.
+    pod.wait_for_log("a", "1000");
+    let mut text = String::new();
+    read.read_to_string(&mut text).unwrap();
+    let mut expected: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
+    expected.push_str("end\n");
+    assert!(text == expected, "{} of {} bytes came", text.len(), expected.len());
+    late.wait().unwrap();
+    assert_eq!(pod.wait_for_exit("a").code, 0);
 }
 
 #[test]

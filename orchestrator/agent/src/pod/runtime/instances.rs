@@ -131,8 +131,7 @@ impl PodRuntime {
     }
 
     fn target<'a>(&self, spec: &'a Container, shim: &'a Shim, instance: &Instance) -> Target<'a> {
-        let address = self.known(|known| known.running.addresses.first().copied());
-        Target { container: spec, shim, id: instance.id(), address }
+        Target { container: spec, shim, id: instance.id(), address: self.address() }
     }
 
     pub(super) async fn stop_instance(&self, instance: &Instance, force: bool) {

@@ -6,6 +6,7 @@ use podium_types::{GroupResource, Now};
 use serde_json::json;
 
 use super::*;
+use crate::admission::Warnings;
 use podium_types::kinds;
 
 const PODS: GroupResource = resources::PODS;
@@ -55,6 +56,7 @@ fn review_by(
         state: &state,
         now,
         dry_run,
+        warnings: &Warnings::default(),
     };
     futures::executor::block_on(NodeRestriction.admit(review, new)).map_err(|status| {
         assert_eq!((status.code, status.reason), (403, "Forbidden"));

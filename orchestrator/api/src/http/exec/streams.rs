@@ -1,5 +1,5 @@
-//! exec and attach over SPDY, for kubectl up to 1.30: a stream for each of the program's, one for the sizes of the terminal,
-//! and one for how it ended.
+//! exec and attach over SPDY, for kubectl up to 1.30: a stream for each of the program's, one for the sizes of the terminal (since
+//! the third version), and one for how it ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-use super::{V4, ending, size_of};
+use super::{ending, size_of};
 use crate::http::multiplex::{Input, Output};
 use crate::http::spdy::{self, Stream};
 use crate::streams::{ExecRequest, ExecSession, TerminalSize};
@@ -17,15 +17,22 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// More than a size in JSON takes.
 const SIZE_BYTES: usize = 256;
 
+pub(super) const PROTOCOLS: [&str; 4] =
+    ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"];
+
 /// Moves bytes both ways until the program has ended, or the client is gone.
 pub(super) async fn carry(
     connection: impl AsyncRead + AsyncWrite,
     session: ExecSession,
     wanted: &ExecRequest,
+    protocol: &str,
 ) {
+    let resizes = wanted.tty && matches!(protocol, "v4.channel.k8s.io" | "v3.channel.k8s.io");
+    let flags = [wanted.stdin, wanted.stdout, wanted.stderr, resizes];
+    let count = 1 + flags.iter().filter(|flag| **flag).count();
     let converse = |opened| async {
-        match tokio::time::timeout(PATIENCE, all(opened, wanted)).await {
-            Ok(streams) => converse(streams, session).await,
+        match tokio::time::timeout(PATIENCE, all(opened, count)).await {
+            Ok(streams) => converse(streams, session, protocol).await,
             Err(_) => tracing::debug!("a client did not open all streams that it asked for"),
         }
     };
@@ -35,9 +42,7 @@ pub(super) async fn carry(
 }
 
 /// The client's streams by their type. It opens one after the other, and waits for each.
-async fn all(mut opened: mpsc::Receiver<Stream>, wanted: &ExecRequest) -> BTreeMap<String, Stream> {
-    let flags = [wanted.stdin, wanted.stdout, wanted.stderr, wanted.tty];
-    let count = 1 + flags.iter().filter(|flag| **flag).count();
+async fn all(mut opened: mpsc::Receiver<Stream>, count: usize) -> BTreeMap<String, Stream> {
     let mut streams = BTreeMap::new();
     while streams.len() < count
         && let Some(stream) = opened.recv().await
@@ -48,7 +53,7 @@ async fn all(mut opened: mpsc::Receiver<Stream>, wanted: &ExecRequest) -> BTreeM
     streams
 }
 
-async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession) {
+async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, protocol: &str) {
     let mut take = |kind| streams.remove(kind).map(|it: Stream| (it.input, it.output)).unzip();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let (input, input_end) = take("stdin");
@@ -62,10 +67,9 @@ async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession) {
             }
         };
         tokio::join!(send(&output, stdout), send(&errors, stderr));
-        let status = ending(exit.await, V4);
-        if let Some(ended) = &ended {
+        if let (Some(ending), Some(ended)) = (ending(exit.await, protocol), &ended) {
             // Who is gone does not ask how it ended.
-            let _ = ended.send(status.as_bytes()).await;
+            let _ = ended.send(ending.as_bytes()).await;
         }
     };
     let hear = async {
@@ -139,7 +143,8 @@ mod tests {
         };
         let (mut client, server) = duplex(1024);
         let wanted = ExecRequest { stdin: true, stdout: true, tty: true, ..ExecRequest::default() };
-        let served = tokio::spawn(async move { carry(server, session, &wanted).await });
+        let served =
+            tokio::spawn(async move { carry(server, session, &wanted, PROTOCOLS[0]).await });
         let mut encoder = Encoder::default();
         for (stream, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "resize")] {
             let open = encoder.open(stream, &[("streamtype", kind)]);
@@ -152,6 +157,23 @@ mod tests {
         let heard = hear(&mut client, &[1, 3, 5, 7]).await;
         assert_eq!(heard[&5], "80: hello");
         assert!(heard[&1].contains("exit status 7"), "{}", heard[&1]);
+        drop(client);
+        served.await.expect("it ends in order");
+    }
+    #[tokio::test]
+    async fn a_client_of_the_first_version_knows_no_sizes_and_hears_a_text() {
+        let exit = Box::pin(std::future::ready(ExecExit::Failed("not today".to_owned())));
+        let session = ExecSession { stdin: None, stdout: None, stderr: None, resize: None, exit };
+        let (mut client, server) = duplex(1024);
+        let wanted = ExecRequest { stdout: true, tty: true, ..ExecRequest::default() };
+        let served =
+            tokio::spawn(async move { carry(server, session, &wanted, "channel.k8s.io").await });
+        let mut encoder = Encoder::default();
+        for (stream, kind) in [(1, "error"), (3, "stdout")] {
+            let open = encoder.open(stream, &[("streamtype", kind)]);
+            client.write_all(&open).await.expect("sent");
+        }
+        assert_eq!(hear(&mut client, &[1, 3]).await[&1], "not today");
         drop(client);
         served.await.expect("it ends in order");
     }

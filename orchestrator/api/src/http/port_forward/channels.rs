@@ -11,13 +11,13 @@ use tokio_tungstenite::tungstenite::Message;
 
 use super::Target;
 use crate::http::multiplex::{self, Input, Output, Part};
-use crate::http::websocket::{self, Socket};
+use crate::http::websocket::{self, Heard, Letters, Socket};
 
 /// Messages that wait for the socket.
 const MESSAGES_WAITING: usize = 8;
 
 /// Serves a client until it is gone, or until all its connections have ended.
-pub(super) async fn serve(socket: Socket, ports: &[u16], target: &Target) {
+pub(super) async fn serve(socket: Socket, ports: &[u16], target: &Target, letters: Letters) {
     let (sink, stream) = socket.split();
     let (messages, waiting) = mpsc::channel(MESSAGES_WAITING);
     let (inputs, connections): (Vec<_>, Vec<_>) = (0..)
@@ -32,8 +32,8 @@ pub(super) async fn serve(socket: Socket, ports: &[u16], target: &Target) {
     // The connections have the others; with the last of them the messages end.
     drop(messages);
     tokio::select! {
-        _ = future::join(future::join_all(connections), send(sink, waiting)) => {}
-        () = take(stream, &inputs) => {}
+        _ = future::join(future::join_all(connections), send(sink, waiting, letters)) => {}
+        () = take(stream, &inputs, letters) => {}
     }
 }
 
@@ -51,9 +51,13 @@ fn message(channel: u32, bytes: &[u8], _: bool) -> Bytes {
     [&[channel as u8], bytes].concat().into()
 }
 
-async fn send(mut sink: SplitSink<Socket, Message>, mut waiting: mpsc::Receiver<Bytes>) {
+async fn send(
+    mut sink: SplitSink<Socket, Message>,
+    mut waiting: mpsc::Receiver<Bytes>,
+    letters: Letters,
+) {
     while let Some(message) = waiting.recv().await {
-        if sink.send(Message::Binary(message)).await.is_err() {
+        if sink.send(letters.write(message)).await.is_err() {
             return;
         }
     }
@@ -61,18 +65,18 @@ async fn send(mut sink: SplitSink<Socket, Message>, mut waiting: mpsc::Receiver<
 }
 
 /// Passes on what the client sends, until it is gone.
-async fn take(mut stream: SplitStream<Socket>, inputs: &[mpsc::Sender<Part>]) {
+async fn take(mut stream: SplitStream<Socket>, inputs: &[mpsc::Sender<Part>], letters: Letters) {
     while let Some(Ok(message)) = stream.next().await {
-        let bytes = match message {
-            Message::Binary(bytes) => bytes,
-            Message::Close(_) => return,
-            Message::Text(_) | Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
+        let bytes = match message.into() {
+            Heard::Bytes(bytes) => bytes,
+            Heard::Nothing => continue,
+            Heard::End => return,
         };
+        let Some((channel, bytes)) = letters.read(&bytes) else { continue };
         // Clients say nothing on channels for errors.
-        let Some(channel) = bytes.first().filter(|channel| *channel % 2 == 0) else { continue };
-        if let Some(parts) = inputs.get(usize::from(channel / 2)) {
+        if let Some(parts) = inputs.get(usize::from(channel / 2)).filter(|_| channel % 2 == 0) {
             // A connection that has ended takes nothing.
-            let _ = parts.send(Part::Data(bytes.slice(1..))).await;
+            let _ = parts.send(Part::Data(bytes)).await;
         }
     }
 }

@@ -52,6 +52,10 @@ impl PodStreams for Repeating {
             Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
         })
     }
+
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        NoPodStreams.reach(pod, port)
+    }
 }
 
 #[tokio::test]

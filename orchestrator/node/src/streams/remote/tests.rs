@@ -94,6 +94,11 @@ impl PodStreams for Echo {
             Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
         })
     }
+
+    /// Its address has one port more than its loopback.
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        self.connect(pod, if port == 8080 { 80 } else { port })
+    }
 }
 
 /// The same node as a machine. It refuses an image as soon as it has seen how it begins.
@@ -207,6 +212,11 @@ async fn a_log_on_another_node_arrives_whole_and_ends_with_its_error() {
     assert_eq!(String::from_utf8(text).expect("text"), expected);
     assert!(error.to_string().contains("the disk is gone"), "{error}");
     assert!(log.next().await.is_none());
+    let output = Some(LogOutput::Stderr);
+    let options = LogOptions { container: "c".to_owned(), output, ..LogOptions::default() };
+    let mut log = logs(session().0, &pod(), options).await.expect("opened");
+    let first = log.next().await.expect("a line").expect("no error");
+    assert!(first.windows(12).any(|part| part == b"Some(Stderr)"), "{first:?}");
 }
 
 #[tokio::test]
@@ -252,8 +262,12 @@ async fn a_port_on_another_node_hears_an_end_and_may_still_answer() {
     assert_eq!(heard, text.repeat(2));
     drop(connection);
     node.await.expect("ran").expect("ended in order");
-    let refused = connect(session().0, &pod(), 81).await.err().expect("refused");
-    assert_eq!((refused.code, refused.message.as_str()), (400, "connection refused"));
+    for refused in [connect(session().0, &pod(), 81).await, reach(session().0, &pod(), 81).await] {
+        let refused = refused.err().expect("refused");
+        assert_eq!((refused.code, refused.message.as_str()), (400, "connection refused"));
+    }
+    reach(session().0, &pod(), 8080).await.expect("at its address it listens");
+    connect(session().0, &pod(), 8080).await.err().expect("at its loopback it does not");
 }
 
 #[tokio::test]

@@ -32,6 +32,8 @@ fn what_a_node_asks_stays_as_it_is() {
     check(&delete, b"\x05\x00\x04pods\x07default\x01a\x01u\x01\x01");
     check(&Ask::Certify { request: vec![1, 2] }, b"\x06\x02\x01\x02");
     check(&Ask::Members, b"\x07");
+    let token = Ask::Token { account: key(), request: json() };
+    check(&token, b"\x08\x00\x04pods\x07default\x01a\x02{}");
 }
 
 #[test]

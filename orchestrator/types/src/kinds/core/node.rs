@@ -7,7 +7,7 @@ use crate::GroupResource;
 use crate::defaults::absent;
 use crate::names;
 use crate::object::{self, at, bool_at, child_mut, list_at, map_of, str_at};
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{Action, Definition, Rules, Scope, Subresource};
 use crate::schema::{Mark, SET, by};
 use crate::selector::Field;
 use crate::table::{
@@ -29,7 +29,7 @@ const MERGE: &[Mark] = &[
 pub(in crate::kinds) fn definition() -> Definition {
     Definition {
         scope: Scope::Cluster,
-        subresources: vec![Subresource::status()],
+        subresources: vec![Subresource::proxy(Action::NodeProxy), Subresource::status()],
         merge_marks: MERGE,
         ..Definition::new(RESOURCE, "Node", Node)
             .short(&["no"])

@@ -80,6 +80,7 @@ fn subresources() -> Vec<Subresource> {
         part("exec", None, STREAM, Action::Exec),
         part("log", None, &[Verb::Get], Action::Log),
         part("portforward", None, STREAM, Action::PortForward),
+        Subresource::proxy(Action::PodProxy),
         Subresource::status(),
     ]
 }

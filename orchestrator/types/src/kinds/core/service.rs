@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::names;
 use crate::object::map_of;
-use crate::resource::{Definition, Rules, Subresource};
+use crate::resource::{Action, Definition, Rules, Subresource};
 use crate::schema::{Mark, by};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, string};
@@ -27,7 +27,7 @@ const MERGE: &[Mark] =
 
 pub(in crate::kinds) fn definition() -> Definition {
     Definition {
-        subresources: vec![Subresource::status()],
+        subresources: vec![Subresource::proxy(Action::ServiceProxy), Subresource::status()],
         returns_deleted: true,
         merge_marks: MERGE,
         ..Definition::new(RESOURCE, "Service", Service)

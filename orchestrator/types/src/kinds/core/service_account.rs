@@ -1,16 +1,30 @@
 //! ServiceAccount: who a pod is to the API.
 
+use std::sync::Arc;
+
 use crate::GroupResource;
-use crate::resource::{Definition, Plain};
+use crate::kind::Kind;
+use crate::resource::{Action, Definition, Plain, Subresource, Verb};
 use crate::schema::{Mark, by};
 
 /// `serviceaccounts`
 pub const RESOURCE: GroupResource = GroupResource::new("", "serviceaccounts");
 
+/// The account of pods that name none; every namespace has it.
+pub const DEFAULT: &str = "default";
+
 const MERGE: &[Mark] = &[("ServiceAccount", "secrets", by("name"))];
 
 pub(in crate::kinds) fn definition() -> Definition {
+    let request = Kind::built_in("authentication.k8s.io", "v1", "TokenRequest");
+    let token = Subresource {
+        name: "token",
+        kind: Some(Arc::new(request)),
+        verbs: &[Verb::Create],
+        action: Action::IssueToken,
+    };
     Definition {
+        subresources: vec![token],
         returns_deleted: true,
         merge_marks: MERGE,
         ..Definition::new(RESOURCE, "ServiceAccount", Plain).short(&["sa"])

@@ -108,6 +108,9 @@ fn endpoints(report: &mut Report, object: &Value) {
 }
 
 fn address_of(report: &mut Report, path: &Path<'_>, kind: &str, address: &str) {
+    if let Some(why) = address.parse().ok().and_then(names::special_address) {
+        report.invalid(path, address, why);
+    }
     match (kind, address.parse::<IpAddr>()) {
         ("IPv4", Ok(IpAddr::V4(_))) | ("IPv6", Ok(IpAddr::V6(_))) => {}
         ("IPv4", _) => report.invalid(path, address, "must be a valid IPv4 address"),

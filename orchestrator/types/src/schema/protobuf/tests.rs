@@ -62,6 +62,7 @@ fn compare(shape: &Shape, value: &Value, name: &str, path: &str, wrong: &mut Vec
 #[test]
 fn every_field_of_every_kind_is_read_from_what_kubernetes_writes() {
     let travelling = [
+        Kind::built_in("authentication.k8s.io", "v1", "TokenRequest"),
         Kind::built_in("autoscaling", "v1", "Scale"),
         Kind::built_in("", "v1", "Binding"),
         Kind::built_in("policy", "v1", "Eviction"),
@@ -83,7 +84,8 @@ fn every_field_of_every_kind_is_read_from_what_kubernetes_writes() {
     assert_eq!(wrong, Vec::<String>::new());
     let custom: Vec<_> =
         kinds::served().iter().filter(|it| !it.kind.schema.has_protobuf()).collect();
-    let own = [kinds::resources::CLUSTER_UPGRADES, kinds::resources::MACHINES];
+    let own =
+        [kinds::resources::CLUSTER_UPGRADES, kinds::resources::MACHINES, kinds::resources::PEOPLE];
     assert_eq!(custom, own.map(|resource| kinds::stored(&resource).expect("served")));
 }
 

@@ -46,6 +46,11 @@ fn what_is_immutable_stays() {
         refused_update(of("ConfigMap"), fixed("2"), fixed("1")),
         ["data: Forbidden: field is immutable when `immutable` is set"]
     );
+    let revision = |image: &str| json!({"metadata": {"name": "c", "namespace": "n"}, "revision": 1, "data": {"image": image}});
+    assert_eq!(
+        refused_update(of("ControllerRevision"), revision("b"), revision("a")),
+        [r#"data: Invalid value: {"image":"b"}: field is immutable"#]
+    );
     let typed = |kind: &str| json!({"metadata": {"name": "c", "namespace": "n"}, "type": kind});
     assert_eq!(
         refused_update(of("Secret"), typed("b"), typed("a")),

@@ -6,6 +6,61 @@ use super::{container, deployment, pod, refused, service};
 use crate::resource::of;
 
 #[test]
+fn names_of_sysctls_are_checked() {
+    let sysctls: Vec<Value> = ["foo-", "kernel.shmmax", "bar..", "net/core/some_max-conn"]
+        .map(|name| json!({"name": name, "value": "1"}))
+        .into();
+    let lines = refused(
+        of("Pod"),
+        pod(
+            json!({"securityContext": {"sysctls": sysctls}, "containers": [{"name": "c", "image": "i"}]}),
+        ),
+    );
+    assert_eq!(lines.len(), 2, "{lines:?}");
+    for (line, name) in lines
+        .iter()
+        .zip(["[0].name: Invalid value: \"foo-\"", "[2].name: Invalid value: \"bar..\""])
+    {
+        assert!(line.starts_with(&format!("spec.securityContext.sysctls{name}")), "{line}");
+    }
+}
+
+#[test]
+fn no_endpoint_is_what_only_a_node_may_reach() {
+    let meta = json!({"name": "e", "namespace": "n"});
+    for (address, why) in [
+        ("127.0.0.1", "may not be in the loopback range (127.0.0.0/8, ::1/128)"),
+        ("169.254.169.254", "may not be in the link-local range (169.254.0.0/16, fe80::/10)"),
+        ("0.0.0.0", "may not be unspecified (0.0.0.0 or ::)"),
+    ] {
+        let slice = json!({"metadata": meta, "addressType": "IPv4", "endpoints": [{"addresses": [address]}]});
+        let line = format!("endpoints[0].addresses[0]: Invalid value: {address:?}: {why}");
+        assert_eq!(refused(of("EndpointSlice"), slice), [line]);
+        let endpoints = json!({"metadata": meta, "subsets": [{"addresses": [{"ip": address}]}]});
+        let line = format!("subsets[0].addresses[0].ip: Invalid value: {address:?}: {why}");
+        assert_eq!(refused(of("Endpoints"), endpoints), [line]);
+    }
+    assert_eq!(
+        refused(of("Endpoints"), json!({"metadata": meta, "subsets": [{"ports": [{"port": 80}]}]})),
+        ["subsets[0]: Required value: must specify `addresses` or `notReadyAddresses`"]
+    );
+}
+
+#[test]
+fn an_ip_address_is_called_as_everybody_writes_it() {
+    let named = |name: &str| {
+        let parent = json!({"resource": "services", "name": "s"});
+        refused(of("IPAddress"), json!({"metadata": {"name": name}, "spec": {"parentRef": parent}}))
+    };
+    for good in ["10.0.0.1", "fe80::1"] {
+        assert_eq!(named(good), Vec::<String>::new());
+    }
+    for bad in ["10.0.0.01", "FE80::1", "::ffff:10.0.0.1", "web"] {
+        assert_eq!(named(bad).len(), 1, "{bad}");
+    }
+}
+
+#[test]
 fn pods_that_cannot_run_are_refused() {
     let cases = [
         (pod(json!({})), "spec.containers: Required value"),

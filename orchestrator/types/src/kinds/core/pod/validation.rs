@@ -141,6 +141,11 @@ fn security(report: &mut Report, path: &Path<'_>, context: &Value) {
         &["Always", "OnRootMismatch"],
     );
     profile(report, &path.child("seccompProfile"), &context["seccompProfile"]);
+    for (index, sysctl) in items(context, "sysctls").iter().enumerate() {
+        let name = text(sysctl, "name");
+        let reasons = names::sysctl(name);
+        report.reasons(&path.child("sysctls").index(index).child("name"), name, reasons);
+    }
     foreign(report, path, context);
 }
 

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::environment;
 use crate::names;
 use crate::quantity;
+use crate::validation::token::seconds as token_seconds;
 use crate::validation::{Path, Report, items, text};
 
 /// The sources of volumes that nodes can make.
@@ -164,12 +165,22 @@ fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
                 }
                 "configMap" | "secret" => files(report, &path, "name", source),
                 "downwardAPI" => downward(report, &path, source),
+                "serviceAccountToken" => token(report, &path, source),
                 _ => report.not_yet(&path),
             }
         }
         if count == 0 {
-            report.required(&path, "must specify one of configMap, secret and downwardAPI");
+            let sources = "configMap, secret, downwardAPI and serviceAccountToken";
+            report.required(&path, &format!("must specify one of {sources}"));
         }
+    }
+}
+
+fn token(report: &mut Report, path: &Path<'_>, source: &Value) {
+    token_seconds(report, &path.child("expirationSeconds"), &source["expirationSeconds"]);
+    file_path(report, &path.child("path"), text(source, "path"));
+    if !source["user"].is_null() {
+        report.not_yet(&path.child("user"));
     }
 }
 

@@ -1,0 +1,202 @@
+//! Tokens of pods: fetched when a volume wants one, kept in memory, and replaced long before they end.
+//!
+//! ```text
+//!   volumes::projected ── get ──► Tokens ── only if it is old ──► TokenSource, the API
+//!           ▲                        │
+//!           └──── refresh ◄── watch ─┘ four fifths of a token's life are over
+//! ```
+//!
+//! How long a token is to count is measured by this program's own clock, whatever the machine's shows. While the API gives no other, a
+//! pod keeps the token that it has, also the one that an earlier run of this program has fetched.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use podium_pod::{Answer, PodEvent};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use crate::host::Host;
+use crate::interface::{PodRef, PodToken, TokenError, TokenSource, TokenWish};
+use crate::pods::Pods;
+
+/// Until a token that could not be replaced is tried again. A fifth of the shortest life is two minutes.
+const AGAIN: Duration = Duration::from_secs(20);
+/// A token is replaced after this time, however long it counts. Kubernetes' figure.
+const OLD: Duration = Duration::from_secs(24 * 3600);
+/// At least this often it is seen whether there are pods at all any more.
+const LOOK: Duration = Duration::from_secs(60);
+
+/// See the module.
+pub(crate) struct Tokens {
+    source: Arc<dyn TokenSource>,
+    /// By the pod's uid.
+    held: Mutex<BTreeMap<String, BTreeMap<TokenWish, Held>>>,
+    news: Notify,
+}
+
+struct Held {
+    text: String,
+    /// When it is to be replaced.
+    old_at: Instant,
+    /// When its pod is told so; later again, if nothing came of it.
+    told_at: Instant,
+}
+
+impl Tokens {
+    pub(crate) fn new(source: Arc<dyn TokenSource>) -> Self {
+        Self { source, held: Mutex::default(), news: Notify::new() }
+    }
+
+    /// A token for a pod; the one that it `has` if there is no other. Blocks.
+    pub(crate) fn get(
+        &self,
+        pod: &PodRef,
+        wish: &TokenWish,
+        has: impl FnOnce() -> Option<String>,
+    ) -> Result<String, TokenError> {
+        let known = {
+            let held = self.held();
+            let held = held.get(&pod.uid).and_then(|tokens| tokens.get(wish));
+            if let Some(held) = held.filter(|held| Instant::now() < held.old_at) {
+                return Ok(held.text.clone());
+            }
+            held.map(|held| held.text.clone())
+        };
+        let fetched = Handle::current().block_on(self.source.fetch(pod, wish));
+        let (PodToken { text, life }, is_new) = match fetched {
+            Ok(token) => (token, true),
+            Err(error) => match known.or_else(has) {
+                None => return Err(error),
+                Some(text) => {
+                    tracing::warn!(%pod, %error, "the pod keeps its token, as there is no other");
+                    (PodToken { text, life: Duration::ZERO }, false)
+                }
+            },
+        };
+        let old_at = Instant::now() + (life / 5 * 4).min(OLD);
+        let told_at = if is_new { old_at } else { old_at + AGAIN };
+        let held = Held { text: text.clone(), old_at, told_at };
+        self.held().entry(pod.uid.clone()).or_default().insert(wish.clone(), held);
+        self.news.notify_one();
+        Ok(text)
+    }
+
+    /// Forgets the tokens of a pod that is gone.
+    pub(crate) fn forget(&self, uid: &str) {
+        self.held().remove(uid);
+    }
+
+    /// The pods that have to be told now that a token of theirs is old.
+    fn due(&self) -> Vec<String> {
+        let (now, mut due) = (Instant::now(), Vec::new());
+        for (uid, tokens) in self.held().iter_mut() {
+            let old = tokens.values_mut().filter(|held| held.told_at <= now);
+            if old.map(|held| held.told_at = now + AGAIN).count() > 0 {
+                due.push(uid.clone());
+            }
+        }
+        due
+    }
+
+    fn next(&self) -> Option<Instant> {
+        self.held().values().flat_map(BTreeMap::values).map(|held| held.told_at).min()
+    }
+
+    fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<TokenWish, Held>>> {
+        // No holder of the lock can leave it half changed.
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Has the volumes of pods brought up to date whose tokens are old, as long as there are `pods`.
+pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
+    loop {
+        let latest = Instant::now() + LOOK;
+        let wake = host.tokens.next().map_or(latest, |next| next.min(latest));
+        // Whatever comes first: what is due is looked at in any case.
+        let _ =
+            timeout(wake.saturating_duration_since(Instant::now()), host.tokens.news.notified())
+                .await;
+        let Some(pods) = pods.upgrade() else { return };
+        for uid in host.tokens.due() {
+            let event = Answer::Event(PodEvent::ReferencesChanged);
+            pods.decide(|node, now, out| node.hear(now, &uid, event, out));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::interface::BoxFuture;
+
+    #[derive(Default)]
+    struct Api {
+        count: AtomicUsize,
+        is_down: AtomicBool,
+    }
+
+    impl TokenSource for Api {
+        fn fetch<'a>(
+            &'a self,
+            _: &'a PodRef,
+            _: &'a TokenWish,
+        ) -> BoxFuture<'a, Result<PodToken, TokenError>> {
+            let token = match self.is_down.load(Ordering::Relaxed) {
+                true => Err(TokenError("no voter answers".to_owned())),
+                false => {
+                    let number = self.count.fetch_add(1, Ordering::Relaxed);
+                    Ok(PodToken { text: number.to_string(), life: Duration::from_secs(3600) })
+                }
+            };
+            Box::pin(std::future::ready(token))
+        }
+    }
+
+    /// Time stands still in it until it is moved.
+    async fn get(tokens: &Arc<Tokens>, has: Option<&'static str>) -> Result<String, TokenError> {
+        let tokens = Arc::clone(tokens);
+        let work = move || {
+            let pod = PodRef { uid: "u".to_owned(), ..PodRef::default() };
+            tokens.get(&pod, &TokenWish::default(), || has.map(str::to_owned))
+        };
+        tokio::task::spawn_blocking(work).await.expect("it ends")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_token_is_replaced_when_a_fifth_of_its_life_is_left() {
+        let api = Arc::new(Api::default());
+        let tokens = Arc::new(Tokens::new(api.clone()));
+        assert_eq!(get(&tokens, None).await.expect("a token"), "0");
+        tokio::time::advance(Duration::from_secs(2879)).await;
+        assert_eq!(
+            (get(&tokens, None).await.expect("the same"), tokens.due().len()),
+            ("0".into(), 0)
+        );
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!((tokens.due(), tokens.due()), (vec!["u".to_owned()], Vec::new()), "told once");
+        api.is_down.store(true, Ordering::Relaxed);
+        assert_eq!(get(&tokens, None).await.expect("the last one"), "0");
+        tokio::time::advance(AGAIN).await;
+        assert_eq!(tokens.due(), ["u"], "and told again");
+        api.is_down.store(false, Ordering::Relaxed);
+        assert_eq!(get(&tokens, None).await.expect("another"), "1");
+        tokens.forget("u");
+        assert_eq!(tokens.next(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_keeps_the_token_of_an_earlier_run_while_there_is_no_other() {
+        let api = Arc::new(Api { is_down: AtomicBool::new(true), ..Api::default() });
+        let tokens = Arc::new(Tokens::new(api.clone()));
+        assert!(get(&tokens, None).await.is_err());
+        assert_eq!(get(&tokens, Some("old")).await.expect("it has one"), "old");
+        api.is_down.store(false, Ordering::Relaxed);
+        assert_eq!(get(&tokens, Some("old")).await.expect("another"), "0");
+    }
+}

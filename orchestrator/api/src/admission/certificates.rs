@@ -1,0 +1,91 @@
+//! Requests for certificates: who asks is noted, when something was decided too, and what nobody shall sign is refused.
+
+use futures::future::BoxFuture;
+use podium_types::kind::resources;
+use podium_types::object;
+use podium_types::validation::{Cause, CauseReason};
+use serde_json::{Value, json};
+
+use super::{Mutating, Operation, Review, Validating};
+use crate::auth::MASTERS;
+use crate::auth::certificate_request::{CLIENT_SIGNER, CertificateRequest};
+use crate::pipeline::review::user_info;
+use crate::status::Status;
+
+/// See the module.
+#[derive(Debug)]
+pub struct CertificateRequests;
+
+impl Mutating for CertificateRequests {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        request: &'a mut Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            if *review.resource.stored_as() != resources::CERTIFICATE_SIGNING_REQUESTS {
+                return Ok(());
+            }
+            if review.operation == Operation::Create {
+                let spec = object::child_mut(object::map_of(request), "spec");
+                let info = user_info(review.user);
+                for field in ["username", "uid", "groups", "extra"] {
+                    match info.get(field) {
+                        Some(value) => spec.insert(field.to_owned(), value.clone()),
+                        None => spec.remove(field),
+                    };
+                }
+            }
+            note_times(request, review.old, &json!(review.now.time()));
+            Ok(())
+        })
+    }
+}
+
+/// Conditions say when they were written, and since when they are so.
+fn note_times(request: &mut Value, old: Option<&Value>, now: &Value) {
+    let known = old.map(|old| object::list_at(old, &["status", "conditions"])).unwrap_or_default();
+    let conditions = request.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+    for condition in conditions.into_iter().flatten() {
+        let same = known
+            .iter()
+            .find(|it| it["type"] == condition["type"] && it["status"] == condition["status"]);
+        let since = same.map_or(&Value::Null, |it| &it["lastTransitionTime"]);
+        let since = if since.is_null() { now } else { since }.clone();
+        for (field, time) in [("lastUpdateTime", now.clone()), ("lastTransitionTime", since)] {
+            if condition[field].is_null() {
+                condition[field] = time;
+            }
+        }
+    }
+}
+
+impl Validating for CertificateRequests {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        request: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            if !review.creates(&resources::CERTIFICATE_SIGNING_REQUESTS) {
+                return Ok(());
+            }
+            let name = object::name(request);
+            let text = object::str_at(request, &["spec", "request"]).unwrap_or_default();
+            let read = CertificateRequest::read(text).map_err(|error| {
+                let message = format!("Invalid value: {text:?}: {error}");
+                let reason = CauseReason::Invalid;
+                let cause = Cause { reason, field: "spec.request".to_owned(), message };
+                Status::invalid(&review.resource.kind, name, &[cause])
+            })?;
+            let signer = object::str_at(request, &["spec", "signerName"]);
+            if signer == Some(CLIENT_SIGNER) && read.organizations().iter().any(|it| it == MASTERS)
+            {
+                let why =
+                    format!("use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed");
+                return Err(Status::forbidden(&review.resource.names, name, &why));
+            }
+            Ok(())
+        })
+    }
+}

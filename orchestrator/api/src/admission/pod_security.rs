@@ -1,0 +1,202 @@
+//! What pods may ask of a machine: Kubernetes' Pod Security Standards.
+//!
+//! A namespace says by its labels which level its pods have to keep to (`pod-security.kubernetes.io/enforce`), which one people
+//! are warned about (`warn`) and which one is written down (`audit`); behind each may stand a version of the standard
+//! (`enforce-version: v1.36`). Where a namespace says nothing, the machine config does, and if that does not either, pods may ask for
+//! everything.
+//!
+//! Only pods are refused. For Deployments and whatever else has a template of pods there are warnings: before its pods are refused, one
+//! by one, where nobody looks.
+
+mod baseline;
+mod checks;
+mod level;
+mod restricted;
+
+use std::collections::BTreeMap;
+
+use futures::future::{BoxFuture, FutureExt as _, ready};
+use podium_store::{Record, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Operation, Review, Validating};
+use crate::status::Status;
+
+use checks::Pod;
+use level::{Policy, Standard};
+
+pub use level::Level;
+
+/// Parts of a pod by which it does not ask for more.
+const HARMLESS_PARTS: [&str; 8] =
+    ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
+/// Where kinds have the template of their pods, if they have one.
+const TEMPLATES: [&[&str]; 3] =
+    [&["spec", "template"], &["template"], &["spec", "jobTemplate", "spec", "template"]];
+/// Nobody reads more of what a stricter level would find in a namespace, and it is looked at while a request waits.
+const PODS_MAX: usize = 3000;
+
+/// See the module.
+#[derive(Debug)]
+pub struct PodSecurity {
+    otherwise: Level,
+}
+
+impl PodSecurity {
+    /// The stage of a cluster whose pods have to keep to this level where their namespace says nothing.
+    #[must_use]
+    pub fn new(otherwise: Level) -> Self {
+        Self { otherwise }
+    }
+}
+
+impl Validating for PodSecurity {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        ready(self.check(review, object)).boxed()
+    }
+}
+
+impl PodSecurity {
+    fn check(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+        if review.operation == Operation::Delete {
+            return Ok(());
+        }
+        let resource = review.resource.stored_as();
+        if *resource == resources::PODS {
+            if HARMLESS_PARTS.contains(&review.subresource) || !asks_anew(review.old, object) {
+                return Ok(());
+            }
+            return self.check_pod(review, object, true);
+        }
+        if !review.subresource.is_empty() {
+            return Ok(());
+        }
+        if *resource == resources::NAMESPACES {
+            return self.check_namespace(review, object);
+        }
+        let template = TEMPLATES.into_iter().map(|path| object::at(object, path));
+        match template.into_iter().find(|it| object::at(it, &["spec", "containers"]).is_array()) {
+            Some(template) => self.check_pod(review, template, false),
+            None => Ok(()),
+        }
+    }
+
+    /// A pod, or a template of some that is not refused itself.
+    fn check_pod(&self, review: Review<'_>, pod: &Value, is_pod: bool) -> Result<(), Status> {
+        let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
+        let labels = record.map(|record| labels_of(record)).unwrap_or_default();
+        let (policy, _) = Policy::read(&labels, self.otherwise);
+        let pod = Pod::of(pod);
+        let find = |standard: Standard| checks::find(&pod, standard);
+        if is_pod && let Some(found) = find(policy.enforce) {
+            let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, found.in_detail());
+            return Err(Status::forbidden(&review.resource.names, pod.name(), &why));
+        }
+        if let Some(found) = find(policy.audit) {
+            let (resource, namespace) = (&review.resource.names, review.namespace);
+            let (standard, found) = (policy.audit, found.in_detail());
+            tracing::info!(
+                user = review.user.name, %resource, namespace, name = pod.name(),
+                "would violate PodSecurity \"{standard}\": {found}"
+            );
+        }
+        if let Some(found) = find(policy.warn) {
+            let (standard, found) = (policy.warn, found.in_detail());
+            review.warnings.say(format!("would violate PodSecurity \"{standard}\": {found}"));
+        }
+        Ok(())
+    }
+
+    /// The labels must make sense; who makes them stricter hears which pods would not be let in any more.
+    fn check_namespace(&self, review: Review<'_>, namespace: &Value) -> Result<(), Status> {
+        let labels = |of: &Value| -> BTreeMap<String, String> {
+            object::labels(of).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        };
+        let name = object::name(namespace);
+        let (policy, causes) = Policy::read(&labels(namespace), self.otherwise);
+        let before = review.old.map(|old| Policy::read(&labels(old), self.otherwise));
+        let is_known = before.as_ref().is_some_and(|(_, before)| *before == causes);
+        if !causes.is_empty() && !is_known {
+            return Err(Status::invalid(&review.resource.kind, name, &causes));
+        }
+        if let Some((before, _)) = before
+            && policy.enforce.may_refuse_more_than(before.enforce)
+        {
+            warn_of_pods(review, name, policy.enforce);
+        }
+        Ok(())
+    }
+}
+
+/// Says which pods of a namespace do not keep to its new standard. They stay.
+fn warn_of_pods(review: Review<'_>, namespace: &str, standard: Standard) {
+    let mut violating = BTreeMap::<String, Vec<String>>::new();
+    for pod in pods_of(review.state, namespace) {
+        let pod = Pod::of(&pod);
+        if let Some(found) = checks::find(&pod, standard) {
+            violating.entry(found.in_short()).or_default().push(pod.name().to_owned());
+        }
+    }
+    if violating.is_empty() {
+        return;
+    }
+    review.warnings.say(format!(
+        "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
+    ));
+    let mut lines: Vec<String> = violating
+        .iter()
+        .map(|(found, pods)| {
+            let first = pods.first().map_or("", String::as_str);
+            match pods.len() {
+                0 | 1 => format!("{first}: {found}"),
+                2 => format!("{first} (and 1 other pod): {found}"),
+                several => format!("{first} (and {} other pods): {found}", several - 1),
+            }
+        })
+        .collect();
+    lines.sort();
+    lines.into_iter().for_each(|line| review.warnings.say(line));
+}
+
+fn pods_of(state: &View, namespace: &str) -> Vec<Value> {
+    let prefix = ObjectKey::prefix(&resources::PODS, Some(namespace));
+    let pods = state.range(&prefix).take(PODS_MAX);
+    pods.filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
+}
+
+/// The labels of a stored object, without the rest of it.
+fn labels_of(record: &Record) -> BTreeMap<String, String> {
+    #[derive(Default, Deserialize)]
+    struct Text {
+        #[serde(default)]
+        metadata: Metadata,
+    }
+    #[derive(Default, Deserialize)]
+    struct Metadata {
+        #[serde(default)]
+        labels: BTreeMap<String, String>,
+    }
+    serde_json::from_slice::<Text>(&record.value).unwrap_or_default().metadata.labels
+}
+
+/// Whether a pod is new, or gets containers or images that it did not have. Nothing else of what matters here can change.
+fn asks_anew(old: Option<&Value>, new: &Value) -> bool {
+    let Some(old) = old else { return true };
+    let images = |pod| -> Vec<(String, String)> {
+        let text = |container: &Value, field: &str| {
+            object::str_at(container, &[field]).unwrap_or_default().to_owned()
+        };
+        Pod::of(pod).containers().map(|it| (text(it, "name"), text(it, "image"))).collect()
+    };
+    images(old) != images(new)
+}
+
+#[cfg(test)]
+mod tests;

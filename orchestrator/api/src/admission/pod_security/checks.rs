@@ -1,0 +1,200 @@
+//! Which checks a standard has, and what all of them do: look at a pod, and say what is wrong in the words of Kubernetes.
+
+use std::collections::BTreeSet;
+
+use podium_types::object;
+use serde_json::Value;
+
+use super::level::{Level, Standard, Version};
+use super::{baseline, restricted};
+
+/// A pod, or a template of some.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pod<'a> {
+    whole: &'a Value,
+    pub(super) spec: &'a Value,
+}
+
+/// What a check finds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Violation {
+    pub(super) reason: String,
+    pub(super) detail: String,
+}
+
+/// What all of them find; not nothing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Violations(Vec<Violation>);
+
+/// `minor`: the version of the standard.
+type Find = fn(pod: &Pod<'_>, minor: u32) -> Option<Violation>;
+
+struct Check {
+    level: Level,
+    /// Since which version there is one.
+    since: u32,
+    /// Since which version a stricter one of the next level takes its place.
+    until_restricted: Option<u32>,
+    find: Find,
+}
+
+/// In the order in which people read of them.
+const CHECKS: [Check; 19] = [
+    always(baseline::app_armor),
+    replaced(22, baseline::capabilities),
+    always(baseline::host_namespaces),
+    replaced(0, baseline::host_path_volumes),
+    always(baseline::host_ports),
+    Check { since: 34, ..always(baseline::probe_hosts) },
+    always(baseline::privileged),
+    replaced(35, baseline::proc_mount),
+    always(baseline::se_linux),
+    replaced(19, baseline::seccomp),
+    always(baseline::sysctls),
+    always(baseline::windows_host_process),
+    strict(8, restricted::privilege_escalation),
+    strict(22, restricted::capabilities),
+    strict(35, restricted::proc_mount),
+    strict(0, restricted::volumes),
+    strict(0, restricted::run_as_non_root),
+    strict(23, restricted::run_as_user),
+    strict(19, restricted::seccomp),
+];
+
+const fn always(find: Find) -> Check {
+    Check { level: Level::Baseline, since: 0, until_restricted: None, find }
+}
+
+const fn replaced(since: u32, find: Find) -> Check {
+    Check { until_restricted: Some(since), ..always(find) }
+}
+
+const fn strict(since: u32, find: Find) -> Check {
+    Check { level: Level::Restricted, since, ..always(find) }
+}
+
+/// What a standard has against a pod, if anything.
+pub(super) fn find(pod: &Pod<'_>, standard: Standard) -> Option<Violations> {
+    let minor = match standard.version {
+        Version::Minor(minor) => minor,
+        Version::Latest => u32::MAX,
+    };
+    let counts = |check: &&Check| {
+        let is_replaced = standard.level == Level::Restricted
+            && check.until_restricted.is_some_and(|since| minor >= since);
+        check.level <= standard.level && minor >= check.since && !is_replaced
+    };
+    let found: Vec<Violation> =
+        CHECKS.iter().filter(counts).filter_map(|check| (check.find)(pod, minor)).collect();
+    (!found.is_empty()).then_some(Violations(found))
+}
+
+impl Violations {
+    /// `host namespaces (hostNetwork=true), privileged (container "a" must not …)`
+    pub(super) fn in_detail(&self) -> String {
+        self.print(|it| match it.detail.as_str() {
+            "" => it.reason.clone(),
+            detail => format!("{} ({detail})", it.reason),
+        })
+    }
+
+    /// `host namespaces, privileged`
+    pub(super) fn in_short(&self) -> String {
+        self.print(|it| it.reason.clone())
+    }
+
+    fn print(&self, one: impl Fn(&Violation) -> String) -> String {
+        self.0.iter().map(one).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl<'a> Pod<'a> {
+    pub(super) fn of(whole: &'a Value) -> Self {
+        Self { whole, spec: object::at(whole, &["spec"]) }
+    }
+
+    pub(super) fn name(&self) -> &'a str {
+        object::name(self.whole)
+    }
+
+    pub(super) fn annotations(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        object::annotations(self.whole)
+    }
+
+    /// All of them, those that come first before the others.
+    pub(super) fn containers(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
+        let spec = self.spec;
+        let lists = ["initContainers", "containers", "ephemeralContainers"];
+        lists.into_iter().flat_map(move |list| object::list_at(spec, &[list]))
+    }
+
+    /// The names of those that are so.
+    pub(super) fn containers_that(&self, are: impl Fn(&Value) -> bool) -> Vec<&'a str> {
+        let those = self.containers().filter(|container| are(container));
+        those.map(|it| object::str_at(it, &["name"]).unwrap_or_default()).collect()
+    }
+
+    /// Whether root in it is nobody on the machine.
+    pub(super) fn has_own_users(&self) -> bool {
+        self.spec.get("hostUsers") == Some(&Value::Bool(false))
+    }
+
+    pub(super) fn is_windows(&self) -> bool {
+        object::str_at(self.spec, &["os", "name"]) == Some("windows")
+    }
+}
+
+/// A field of the security context of a pod's spec, or of a container.
+pub(super) fn context<'a>(of: &'a Value, path: &[&str]) -> &'a Value {
+    object::at(object::at(of, &["securityContext"]), path)
+}
+
+pub(super) fn violation(reason: impl Into<String>, detail: impl Into<String>) -> Violation {
+    Violation { reason: reason.into(), detail: detail.into() }
+}
+
+/// `"a", "b"`
+pub(super) fn quoted<Text: AsRef<str>>(texts: impl IntoIterator<Item = Text>) -> String {
+    let texts: Vec<String> =
+        texts.into_iter().map(|text| format!("\"{}\"", text.as_ref())).collect();
+    texts.join(", ")
+}
+
+/// One word or the other, and those it is of: `containers "a", "b"`.
+pub(super) fn counted(one: &str, several: &str, names: &[&str]) -> String {
+    format!("{} {}", plural(one, several, names.len()), quoted(names))
+}
+
+pub(super) fn plural<'a>(one: &'a str, several: &'a str, count: usize) -> &'a str {
+    if count == 1 { one } else { several }
+}
+
+pub(super) fn containers(names: &[&str]) -> String {
+    counted("container", "containers", names)
+}
+
+/// Who has set something: `pod and container "a"`. `None` if nobody has.
+pub(super) fn setters(pod: bool, of: &[&str]) -> Option<String> {
+    match (pod, of) {
+        (false, []) => None,
+        (true, []) => Some("pod".to_owned()),
+        (false, of) => Some(containers(of)),
+        (true, of) => Some(format!("pod and {}", containers(of))),
+    }
+}
+
+/// The type of a profile that a context has and that is none of these; it goes to `found`.
+pub(super) fn has_other_type(
+    of: &Value,
+    profile: &str,
+    allowed: &[&str],
+    found: &mut BTreeSet<String>,
+) -> bool {
+    let profile = context(of, &[profile]);
+    let given = object::str_at(profile, &["type"]).unwrap_or_default();
+    let is_other = !profile.is_null() && !allowed.contains(&given);
+    if is_other {
+        found.insert(given.to_owned());
+    }
+    is_other
+}

@@ -1,0 +1,141 @@
+//! The level `restricted`: what pods should do with.
+
+use std::collections::BTreeSet;
+
+use podium_types::object::{list_at, str_at};
+use serde_json::Value;
+
+use super::baseline::{PROFILES, added_beside, open_proc};
+use super::checks::{
+    Pod, Violation, containers, context, counted, has_other_type, plural, quoted, setters,
+    violation,
+};
+
+/// Since this version pods for Windows need not say what means nothing there.
+const WINDOWS_SINCE: u32 = 25;
+/// Since this version root is allowed where it is nobody on the machine.
+const OWN_USERS_SINCE: u32 = 35;
+/// Volumes that bring nothing of the machine, and are not mounted from elsewhere by its kernel.
+const VOLUMES: [&str; 9] = [
+    "configMap",
+    "csi",
+    "downwardAPI",
+    "emptyDir",
+    "ephemeral",
+    "image",
+    "persistentVolumeClaim",
+    "projected",
+    "secret",
+];
+
+pub(super) fn privilege_escalation(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
+    if minor >= WINDOWS_SINCE && pod.is_windows() {
+        return None;
+    }
+    let may = |container: &Value| *context(container, &["allowPrivilegeEscalation"]) != false;
+    let those = pod.containers_that(may);
+    (!those.is_empty()).then(|| {
+        let those = containers(&those);
+        let detail = format!("{those} must set securityContext.allowPrivilegeEscalation=false");
+        violation("allowPrivilegeEscalation != false", detail)
+    })
+}
+
+pub(super) fn capabilities(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
+    if minor >= WINDOWS_SINCE && pod.is_windows() {
+        return None;
+    }
+    let drops = |container: &Value| {
+        list_at(context(container, &["capabilities"]), &["drop"]).iter().any(|it| it == "ALL")
+    };
+    let others = |container: &Value| added_beside(container, &["NET_BIND_SERVICE"]);
+    let (keeping, adding) =
+        (pod.containers_that(|it| !drops(it)), pod.containers_that(|it| !others(it).is_empty()));
+    let mut details = Vec::new();
+    if !keeping.is_empty() {
+        let keeping = containers(&keeping);
+        details.push(format!(r#"{keeping} must set securityContext.capabilities.drop=["ALL"]"#));
+    }
+    if !adding.is_empty() {
+        let found: BTreeSet<String> = pod.containers().flat_map(others).collect();
+        details.push(format!(
+            "{} must not include {} in securityContext.capabilities.add",
+            containers(&adding),
+            quoted(found)
+        ));
+    }
+    (!details.is_empty()).then(|| violation("unrestricted capabilities", details.join("; ")))
+}
+
+pub(super) fn proc_mount(pod: &Pod<'_>, _: u32) -> Option<Violation> {
+    open_proc(pod)
+}
+
+pub(super) fn volumes(pod: &Pod<'_>, _: u32) -> Option<Violation> {
+    let source = |volume: &Value| -> String {
+        let mut fields = volume.as_object().into_iter().flatten();
+        let source = fields.find(|(field, value)| *field != "name" && !value.is_null());
+        source.map_or_else(|| "unknown".to_owned(), |(field, _)| field.clone())
+    };
+    let all = list_at(pod.spec, &["volumes"])
+        .iter()
+        .map(|volume| (str_at(volume, &["name"]).unwrap_or_default(), source(volume)));
+    let (names, sources): (Vec<&str>, BTreeSet<String>) =
+        all.filter(|(_, source)| !VOLUMES.contains(&source.as_str())).unzip();
+    (!names.is_empty()).then(|| {
+        let (uses, what) = (
+            plural("uses", "use", names.len()),
+            plural("restricted volume type", "restricted volume types", sources.len()),
+        );
+        let those = counted("volume", "volumes", &names);
+        violation("restricted volume types", format!("{those} {uses} {what} {}", quoted(sources)))
+    })
+}
+
+pub(super) fn run_as_non_root(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
+    if minor >= OWN_USERS_SINCE && pod.has_own_users() {
+        return None;
+    }
+    let said = |of: &Value| context(of, &["runAsNonRoot"]).as_bool();
+    let reason = "runAsNonRoot != true";
+    let denying = pod.containers_that(|it| said(it) == Some(false));
+    if let Some(who) = setters(said(pod.spec) == Some(false), &denying) {
+        let detail = format!("{who} must not set securityContext.runAsNonRoot=false");
+        return Some(violation(reason, detail));
+    }
+    let silent = pod.containers_that(|it| said(it).is_none());
+    (said(pod.spec).is_none() && !silent.is_empty()).then(|| {
+        let silent = containers(&silent);
+        violation(reason, format!("pod or {silent} must set securityContext.runAsNonRoot=true"))
+    })
+}
+
+pub(super) fn run_as_user(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
+    if minor >= OWN_USERS_SINCE && pod.has_own_users() {
+        return None;
+    }
+    let is_root = |of: &Value| context(of, &["runAsUser"]).as_i64() == Some(0);
+    let who = setters(is_root(pod.spec), &pod.containers_that(is_root))?;
+    Some(violation("runAsUser=0", format!("{who} must not set runAsUser=0")))
+}
+
+pub(super) fn seccomp(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
+    if minor >= WINDOWS_SINCE && pod.is_windows() {
+        return None;
+    }
+    if let Some(found) = super::baseline::seccomp(pod, minor) {
+        return Some(found);
+    }
+    let says = |of: &Value| {
+        let profile = context(of, &["seccompProfile"]);
+        !profile.is_null() && !has_other_type(of, "seccompProfile", &PROFILES, &mut BTreeSet::new())
+    };
+    let silent = pod.containers_that(|it| !says(it));
+    (!says(pod.spec) && !silent.is_empty()).then(|| {
+        let detail = format!(
+            r#"pod or {} must set securityContext.seccompProfile.type to "RuntimeDefault" or "Localhost""#,
+            containers(&silent)
+        );
+        violation("seccompProfile", detail)
+    })
+}

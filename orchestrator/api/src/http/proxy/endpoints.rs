@@ -1,0 +1,114 @@
+//! Which pods stand behind a port of a Service.
+
+use podium_types::object::{at, i64_at, list_at, str_at};
+use serde_json::Value;
+
+use crate::status::Status;
+
+/// A pod that serves a port of a Service, as a slice says.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Endpoint<'a> {
+    pub(super) pod: &'a str,
+    pub(super) address: &'a str,
+    pub(super) port: u16,
+}
+
+/// What slices call the port that a client names, or numbers; the port of a Service that has one without a name is not named.
+pub(super) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a str, Status> {
+    let Ok(number) = asked.parse::<i64>() else { return Ok(asked) };
+    let mut ports = list_at(service, &["spec", "ports"]).iter();
+    let found = ports.find(|port| i64_at(port, &["port"]) == Some(number));
+    let port = found.ok_or_else(|| {
+        let name = podium_types::object::name(service);
+        Status::service_unavailable(format!("no service port {number} found for service {name:?}"))
+    })?;
+    Ok(str_at(port, &["name"]).unwrap_or_default())
+}
+
+/// The ready endpoints at a port that are pods of the namespace.
+pub(super) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec<Endpoint<'a>> {
+    let mut ready = Vec::new();
+    for slice in slices {
+        let named = list_at(slice, &["ports"]).iter().find(|found| {
+            let is_tcp = str_at(found, &["protocol"]).is_none_or(|protocol| protocol == "TCP");
+            is_tcp && str_at(found, &["name"]).unwrap_or_default() == port
+        });
+        let number = named.and_then(|port| u16::try_from(i64_at(port, &["port"])?).ok());
+        let Some(port) = number else { continue };
+        ready.extend(list_at(slice, &["endpoints"]).iter().filter_map(|endpoint| {
+            let text = |field| str_at(endpoint, &["targetRef", field]).unwrap_or_default();
+            let is_pod = text("kind") == "Pod" && text("namespace") == namespace;
+            // Absent is ready.
+            let is_ready = at(endpoint, &["conditions", "ready"]) != &Value::Bool(false);
+            let address = list_at(endpoint, &["addresses"]).first()?.as_str()?;
+            (is_pod && is_ready).then_some(Endpoint { pod: text("name"), address, port })
+        }));
+    }
+    ready
+}
+
+/// Whether a pod has this address.
+pub(super) fn has_address(pod: &Value, address: &str) -> bool {
+    let all = list_at(pod, &["status", "podIPs"]).iter();
+    all.filter_map(|it| str_at(it, &["ip"])).any(|own| own == address)
+        || str_at(pod, &["status", "podIP"]) == Some(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ports_are_found_by_number_or_by_name() {
+        let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}, {"name": "web", "port": 81}]}});
+        let name =
+            |asked| port_name(&service, asked).map_err(|status| (status.code, status.message));
+        assert_eq!(name("81"), Ok("web"));
+        assert_eq!(name("80"), Ok(""));
+        assert_eq!((name("web"), name("")), (Ok("web"), Ok("")));
+        let missing = "no service port 82 found for service \"s\"".to_owned();
+        assert_eq!(name("82"), Err((503, missing)));
+    }
+
+    #[test]
+    fn only_ready_pods_of_the_namespace_count() {
+        let endpoint = |address: &str, target: Value, ready: Value| json!({"addresses": [address], "conditions": {"ready": ready}, "targetRef": target});
+        let pod = |name: &str| json!({"kind": "Pod", "namespace": "a", "name": name});
+        let slice =
+            |port: Value, endpoints: Vec<Value>| json!({"ports": [port], "endpoints": endpoints});
+        let slices = [
+            slice(
+                json!({"name": "web", "port": 8080, "protocol": "TCP"}),
+                vec![
+                    endpoint("10.0.0.1", pod("one"), json!(true)),
+                    endpoint("10.0.0.2", pod("two"), Value::Null),
+                    endpoint("10.0.0.3", pod("three"), json!(false)),
+                    endpoint("169.254.169.254", Value::Null, json!(true)),
+                    endpoint(
+                        "10.0.0.4",
+                        json!({"kind": "Pod", "namespace": "b", "name": "other"}),
+                        json!(true),
+                    ),
+                    endpoint("10.0.0.5", json!({"kind": "Node", "name": "n"}), json!(true)),
+                ],
+            ),
+            slice(
+                json!({"name": "web", "port": 53, "protocol": "UDP"}),
+                vec![endpoint("10.0.0.6", pod("six"), json!(true))],
+            ),
+            slice(
+                json!({"name": "db", "port": 5432}),
+                vec![endpoint("10.0.0.7", pod("seven"), json!(true))],
+            ),
+        ];
+        let names = |port| {
+            let found = ready(&slices, port, "a");
+            found.iter().map(|it| (it.pod, it.address, it.port)).collect::<Vec<_>>()
+        };
+        assert_eq!(names("web"), [("one", "10.0.0.1", 8080), ("two", "10.0.0.2", 8080)]);
+        assert_eq!(names("db"), [("seven", "10.0.0.7", 5432)]);
+        assert_eq!(names(""), []);
+    }
+}

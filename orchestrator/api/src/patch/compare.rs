@@ -1,0 +1,154 @@
+//! What a write has changed, as sets of fields.
+
+use std::collections::BTreeMap;
+
+use podium_types::Kind;
+use podium_types::schema::{Cursor, Parts};
+use serde_json::{Map, Value};
+
+use super::fields::Fields;
+use super::fields::step;
+use super::fields::tell::NOBODYS;
+
+/// The differences of two objects of a kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Changes {
+    /// What is new or another.
+    pub(super) written: Fields,
+    /// What is gone, with all that was below it.
+    pub(super) gone: Fields,
+}
+
+/// Whether two objects differ in anything that belongs to somebody.
+pub(crate) fn differ(old: &Value, new: &Value) -> bool {
+    let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return old != new };
+    let same = |old: &Map<String, Value>, new: &Map<String, Value>, except: &[&str]| {
+        let ours = |name: &str| !except.contains(&name);
+        new.iter().all(|(name, value)| !ours(name) || old.get(name) == Some(value))
+            && old.keys().all(|name| !ours(name) || new.contains_key(name))
+    };
+    let none = Map::new();
+    let metadata = |object| metadata_of(object).unwrap_or(&none);
+    !same(metadata(old), metadata(new), &NOBODYS) || !same(old, new, &["metadata"])
+}
+
+impl Changes {
+    /// Compares an object with what has become of it. What belongs to nobody is left out.
+    pub(super) fn of(kind: &Kind, old: &Value, new: &Value) -> Self {
+        let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else {
+            return Self::default();
+        };
+        let (root, mut changes) = (Cursor::root(&kind.schema), Self::default());
+        changes.compare_fields(root, old, new, &["apiVersion", "kind", "metadata"]);
+        let none = Map::new();
+        if let Some(place) = root.field("metadata") {
+            let mut below = Self::default();
+            let metadata = |object| metadata_of(object).unwrap_or(&none);
+            below.compare_fields(place, metadata(old), metadata(new), &NOBODYS);
+            changes.put(step::field("metadata"), below);
+        }
+        changes
+    }
+
+    /// Whether nothing has changed.
+    pub(super) fn is_empty(&self) -> bool {
+        self.written.is_empty() && self.gone.is_empty()
+    }
+
+    fn put(&mut self, step: String, below: Self) {
+        if !below.gone.is_empty() {
+            self.gone.put(step.clone(), below.gone);
+        }
+        self.written.put(step, below.written);
+    }
+
+    fn compare(&mut self, place: Cursor<'_>, old: &Value, new: &Value) {
+        if old == new {
+            return;
+        }
+        match (place.parts(), old, new) {
+            (
+                Parts::Fields | Parts::Entries | Parts::Any,
+                Value::Object(old),
+                Value::Object(new),
+            ) => self.compare_fields(place, old, new, &[]),
+            (Parts::Values, Value::Array(old), Value::Array(new)) => {
+                for value in new.iter().filter(|value| !old.contains(value)) {
+                    self.written.put(step::value(value), Fields::this());
+                }
+                for value in old.iter().filter(|value| !new.contains(value)) {
+                    self.gone.put(step::value(value), Fields::this());
+                }
+            }
+            (Parts::Items(keys), Value::Array(old), Value::Array(new)) => {
+                let step = |item: &Value| step::item(keys, item);
+                self.compare_items(place, &by_step(old, step), &by_step(new, step));
+            }
+            _ => self.written.unite(&Fields::this()),
+        }
+    }
+
+    fn compare_fields(
+        &mut self,
+        place: Cursor<'_>,
+        old: &Map<String, Value>,
+        new: &Map<String, Value>,
+        except: &[&str],
+    ) {
+        let parts = place.parts();
+        let below = |name: &str| match parts {
+            Parts::Any => Some(place),
+            _ => place.field(name),
+        };
+        let ours = |name: &str| !except.contains(&name);
+        for (name, value) in new.iter().filter(|(name, _)| ours(name)) {
+            // What this version does not know belongs to nobody.
+            let Some(place) = below(name) else { continue };
+            let mut changes = Self::default();
+            match old.get(name) {
+                Some(before) => changes.compare(place, before, value),
+                None => changes.written = Fields::of_value(place, parts != Parts::Fields, value),
+            }
+            self.put(step::field(name), changes);
+        }
+        for name in old.keys().filter(|name| ours(name) && !new.contains_key(*name)) {
+            self.gone.put(step::field(name), Fields::this());
+        }
+    }
+
+    fn compare_items(
+        &mut self,
+        place: Cursor<'_>,
+        old: &BTreeMap<String, Vec<&Value>>,
+        new: &BTreeMap<String, Vec<&Value>>,
+    ) {
+        let Some(place) = place.item() else { return };
+        for (step, items) in new {
+            let mut changes = Self::default();
+            match (old.get(step).map(Vec::as_slice), &items[..]) {
+                (Some([old]), [new]) => changes.compare(place, old, new),
+                // Items that cannot be told apart are one.
+                (Some(old), new) if old != new => changes.written = Fields::this(),
+                (Some(_), _) => {}
+                (None, [new, ..]) => changes.written = Fields::of_value(place, true, new),
+                (None, []) => {}
+            }
+            self.put(step.clone(), changes);
+        }
+        for step in old.keys().filter(|step| !new.contains_key(*step)) {
+            self.gone.put(step.clone(), Fields::this());
+        }
+    }
+}
+
+fn metadata_of(object: &Map<String, Value>) -> Option<&Map<String, Value>> {
+    object.get("metadata")?.as_object()
+}
+
+fn by_step(items: &[Value], step: impl Fn(&Value) -> String) -> BTreeMap<String, Vec<&Value>> {
+    let mut by_step = BTreeMap::<_, Vec<_>>::new();
+    for item in items {
+        by_step.entry(step(item)).or_default().push(item);
+    }
+    by_step
+}

@@ -1,0 +1,65 @@
+//! Steps on the way to a field, as they are spelled in FieldsV1.
+
+use podium_types::schema::ItemKey;
+use serde_json::{Map, Value};
+
+/// To the field of that name.
+pub(in crate::patch) fn field(name: &str) -> String {
+    format!("f:{name}")
+}
+
+/// To a value of a set.
+pub(in crate::patch) fn value(value: &Value) -> String {
+    format!("v:{value}")
+}
+
+/// To an item of a list with these keys. Who leaves out a key that has no default has an item without it.
+pub(in crate::patch) fn item(keys: &[ItemKey], item: &Value) -> String {
+    keyed(keys, |name| item.get(name))
+}
+
+/// The same for an item of which only some fields are known.
+pub(super) fn keyed<'a>(keys: &'a [ItemKey], said: impl Fn(&str) -> Option<&'a Value>) -> String {
+    let mut step = "k:{".to_owned();
+    for key in keys {
+        if let Some(value) = said(&key.name).or(key.default.as_ref()) {
+            let comma = if step.ends_with('{') { "" } else { "," };
+            step.push_str(&format!("{comma}{}:{value}", Value::from(&*key.name)));
+        }
+    }
+    step.push('}');
+    step
+}
+
+/// Reads a step of somebody else's, and spells it as it is spelled here.
+pub(super) fn read(text: String) -> Option<String> {
+    let (kind, rest) = text.split_at_checked(2)?;
+    match kind {
+        "f:" => Some(text),
+        "k:" => {
+            let keys: std::collections::BTreeMap<String, Value> =
+                serde_json::from_str(rest).ok()?;
+            let keys =
+                keys.into_iter().map(|(name, value)| format!("{}:{value}", Value::from(name)));
+            Some(format!("k:{{{}}}", keys.collect::<Vec<_>>().join(",")))
+        }
+        "v:" => Some(value(&serde_json::from_str(rest).ok()?)),
+        "i:" => rest.parse::<u32>().ok().map(|index| format!("i:{index}")),
+        _ => None,
+    }
+}
+
+/// For people: `.spec`, `[name="c"]`, `[="x"]`, `[0]`.
+pub(in crate::patch) fn shown(step: &str) -> String {
+    let (kind, rest) = step.split_at_checked(2).unwrap_or_default();
+    match kind {
+        "f:" => format!(".{rest}"),
+        "k:" => {
+            let keys: Map<String, Value> = serde_json::from_str(rest).unwrap_or_default();
+            let keys = keys.iter().map(|(name, value)| format!("{name}={value}"));
+            format!("[{}]", keys.collect::<Vec<_>>().join(","))
+        }
+        "v:" => format!("[={rest}]"),
+        _ => format!("[{rest}]"),
+    }
+}

@@ -1,0 +1,238 @@
+//! Who owns which fields of an object: `metadata.managedFields`.
+//!
+//! A manager is a program, by the name that it gives itself. What it has applied is an entry of its own beside what it has written
+//! otherwise, and so is what it has done to a part of the object (`status`, `scale`). Who writes a field takes it from all others; who
+//! applies one as it is already shares it. An entry that owns nothing any more is gone.
+//!
+//! All entries are of the version in which the object is stored.
+
+use podium_types::Kind;
+use serde_json::{Value, json};
+
+use super::compare::Changes;
+use super::fields::Fields;
+
+/// More entries of writers than this are not kept; the oldest become one. Who applies always keeps their own.
+const MOST_WRITERS: usize = 10;
+/// What that one is called.
+const ANCIENT: &str = "ancient-changes";
+const APPLY: &str = "Apply";
+const UPDATE: &str = "Update";
+
+/// Who does something to an object, and when.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Author<'a> {
+    /// What the program calls itself.
+    pub name: &'a str,
+    /// To which part of the object: `status`; empty for the object itself.
+    pub part: &'a str,
+    /// As in the metadata of objects.
+    pub time: &'a str,
+}
+
+/// What somebody owns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) manager: String,
+    pub(super) applies: bool,
+    pub(super) part: String,
+    pub(super) time: String,
+    pub(super) fields: Fields,
+}
+
+impl Entry {
+    pub(super) fn new(author: &Author<'_>, applies: bool, fields: Fields) -> Self {
+        Self {
+            manager: author.name.to_owned(),
+            applies,
+            part: author.part.to_owned(),
+            time: author.time.to_owned(),
+            fields,
+        }
+    }
+
+    fn is_of(&self, author: &Author<'_>, applies: bool) -> bool {
+        self.applies == applies && self.manager == author.name && self.part == author.part
+    }
+
+    /// Fields of a version that is not stored any more cannot be found again, and are none.
+    fn read(api_version: &str, entry: &Value) -> Option<Self> {
+        let text = |field: &str| entry.get(field).and_then(Value::as_str).unwrap_or_default();
+        let applies = match text("operation") {
+            APPLY => true,
+            UPDATE => false,
+            _ => return None,
+        };
+        let version = text("apiVersion");
+        if version.is_empty() || text("fieldsType") != "FieldsV1" {
+            return None;
+        }
+        let fields = entry.get("fieldsV1").map_or(Some(Fields::default()), Fields::from_json)?;
+        Some(Self {
+            manager: text("manager").to_owned(),
+            applies,
+            part: text("subresource").to_owned(),
+            time: text("time").to_owned(),
+            fields: if version == api_version { fields } else { Fields::default() },
+        })
+    }
+
+    fn to_json(&self, api_version: &str) -> Value {
+        let mut entry = json!({
+            "apiVersion": api_version, "fieldsType": "FieldsV1", "fieldsV1": self.fields.to_json(),
+            "manager": self.manager, "operation": if self.applies { APPLY } else { UPDATE },
+        });
+        for (field, text) in [("subresource", &self.part), ("time", &self.time)] {
+            if !text.is_empty() {
+                entry[field] = json!(text);
+            }
+        }
+        entry
+    }
+
+    /// For people: `"m1"`, or `"m1" with subresource "status" using v1` for what was written without being applied.
+    pub(super) fn shown(&self, api_version: &str) -> String {
+        let part = match self.part.as_str() {
+            "" => String::new(),
+            part => format!(" with subresource {part:?}"),
+        };
+        let using = if self.applies { String::new() } else { format!(" using {api_version}") };
+        format!("{:?}{part}{using}", self.manager)
+    }
+}
+
+/// All who own anything of an object.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Managers(pub(super) Vec<Entry>);
+
+impl Managers {
+    /// Reads `metadata.managedFields`; `None` if it makes no sense.
+    #[must_use]
+    pub fn read(api_version: &str, entries: &Value) -> Option<Self> {
+        let entries = entries.as_array()?.iter().map(|entry| Entry::read(api_version, entry));
+        let mut entries: Vec<Entry> = entries.collect::<Option<_>>()?;
+        entries.retain(|entry| !entry.fields.is_empty());
+        Some(Self(entries))
+    }
+
+    /// `metadata.managedFields`: who applies first, then by time; `None` if there is nobody.
+    #[must_use]
+    pub fn to_json(&self, api_version: &str) -> Option<Value> {
+        let mut entries: Vec<&Entry> = self.0.iter().collect();
+        entries.sort_by_key(|it| (!it.applies, &it.time, &it.manager, &it.part));
+        let entries: Vec<Value> = entries.into_iter().map(|it| it.to_json(api_version)).collect();
+        (!entries.is_empty()).then(|| entries.into())
+    }
+
+    /// Whether nobody owns anything.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Notes what somebody has made of an object of a kind. Gives whether they have changed anything.
+    pub fn note(&mut self, kind: &Kind, author: &Author<'_>, old: &Value, new: &Value) -> bool {
+        let changes = Changes::of(kind, old, new);
+        let changed = !changes.is_empty();
+        self.write(author, changes);
+        changed
+    }
+
+    /// What somebody has written is theirs, and nobody else's any more.
+    fn write(&mut self, author: &Author<'_>, changes: Changes) {
+        self.take(&changes);
+        if !changes.written.is_empty() {
+            match self.0.iter_mut().find(|entry| entry.is_of(author, false)) {
+                Some(entry) => {
+                    entry.fields.unite(&changes.written);
+                    author.time.clone_into(&mut entry.time);
+                }
+                None => self.0.push(Entry::new(author, false, changes.written)),
+            }
+        }
+        self.forget_ancient();
+    }
+
+    /// Takes what was written or is gone from all of them.
+    pub(super) fn take(&mut self, changes: &Changes) {
+        for entry in &mut self.0 {
+            entry.fields.subtract(&changes.written);
+            entry.fields.forget(&changes.gone);
+        }
+        self.0.retain(|entry| !entry.fields.is_empty());
+    }
+
+    /// Takes out what somebody has applied.
+    pub(super) fn applied_by(&mut self, author: &Author<'_>) -> Option<Entry> {
+        let place = self.0.iter().position(|entry| entry.is_of(author, true))?;
+        Some(self.0.remove(place))
+    }
+
+    fn forget_ancient(&mut self) {
+        while self.0.iter().filter(|entry| !entry.applies).count() > MOST_WRITERS {
+            let by_age = |entry: &Entry| (entry.applies, entry.time.clone(), entry.manager.clone());
+            self.0.sort_by_key(by_age);
+            let mut oldest = self.0.remove(0);
+            match self.0.iter_mut().find(|entry| !entry.applies && entry.manager == ANCIENT) {
+                Some(ancient) => ancient.fields.unite(&oldest.fields),
+                None => {
+                    oldest.fields.unite(&self.0.remove(0).fields);
+                    self.0.push(Entry {
+                        manager: ANCIENT.to_owned(),
+                        part: String::new(),
+                        ..oldest
+                    });
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{Author, Changes, Fields, Managers};
+
+    fn written(name: &str) -> Changes {
+        let written = Fields::from_json(&json!({"f:data": {format!("f:{name}"): {}}}));
+        Changes { written: written.expect("FieldsV1"), gone: Fields::default() }
+    }
+
+    #[test]
+    fn many_writers_are_remembered_as_one() {
+        let mut managers = Managers::default();
+        for number in 0..30 {
+            let (name, time) = (format!("w{number}"), format!("2026-11-21T10:00:{number:02}Z"));
+            managers.write(&Author { name: &name, part: "", time: &time }, written(&name));
+        }
+        let entries = managers.to_json("v1").expect("entries");
+        let entries = entries.as_array().expect("a list");
+        let names: Vec<&str> = entries.iter().filter_map(|it| it["manager"].as_str()).collect();
+        assert_eq!(names.len(), 10);
+        assert_eq!((names[0], names[9]), ("ancient-changes", "w29"));
+        let fields: usize = managers.0.iter().map(|entry| entry.fields.paths().len()).sum();
+        assert_eq!(fields, 30, "nothing is lost");
+    }
+
+    #[test]
+    fn entries_that_make_no_sense_are_none() {
+        let entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
+            "fieldsV1": {"f:data": {"f:a": {}}}, "time": "2026-11-21T10:00:00Z"});
+        let read = |entry: &serde_json::Value| Managers::read("v1", &json!([entry]));
+        assert_eq!(read(&entry).and_then(|managers| managers.to_json("v1")), Some(json!([entry])));
+        for (field, value) in [
+            ("operation", json!("Take")),
+            ("apiVersion", json!(null)),
+            ("fieldsType", json!("FieldsV2")),
+            ("fieldsV1", json!({"data": {}})),
+        ] {
+            let mut bad = entry.clone();
+            bad[field] = value;
+            assert_eq!(read(&bad), None, "{field}");
+        }
+        let mut old = entry;
+        old["apiVersion"] = json!("v1beta1");
+        assert_eq!(read(&old), Some(Managers::default()));
+    }
+}

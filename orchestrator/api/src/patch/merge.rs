@@ -1,0 +1,145 @@
+//! What becomes of an object by applying another: what is said is put into it, and what is said no more and nobody owns goes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::Kind;
+use podium_types::schema::{Cursor, Parts};
+use serde_json::Value;
+
+use super::fields::{Fields, step};
+
+/// The value with what is said of it. Objects and maps are merged, and lists whose parts have owners; all else is replaced.
+pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
+    match (place.parts(), live, said) {
+        (
+            parts @ (Parts::Fields | Parts::Entries | Parts::Any),
+            Value::Object(live),
+            Value::Object(said),
+        ) => {
+            let mut merged = live.clone();
+            for (name, said) in said {
+                let below = if parts == Parts::Any { Some(place) } else { place.field(name) };
+                let value = match (below, live.get(name)) {
+                    (Some(place), Some(live)) => merge(place, live, said),
+                    _ => said.clone(),
+                };
+                merged.insert(name.clone(), value);
+            }
+            Value::Object(merged)
+        }
+        (Parts::Values, Value::Array(live), Value::Array(said)) => {
+            Value::Array(woven(live, said, step::value, |_, said| said.clone()))
+        }
+        (Parts::Items(keys), Value::Array(live), Value::Array(said)) => {
+            let both = |live: &Value, said: &Value| match place.item() {
+                Some(place) => merge(place, live, said),
+                None => said.clone(),
+            };
+            Value::Array(woven(live, said, |item| step::item(keys, item), both))
+        }
+        _ => said.clone(),
+    }
+}
+
+/// The items of two lists: what is said in its own order, and the others in theirs, each before the next item of both lists that it
+/// stood before.
+fn woven(
+    live: &[Value],
+    said: &[Value],
+    step: impl Fn(&Value) -> String,
+    both: impl Fn(&Value, &Value) -> Value,
+) -> Vec<Value> {
+    let said_steps: Vec<String> = said.iter().map(&step).collect();
+    let mut places = BTreeMap::new();
+    for (place, item) in live.iter().enumerate() {
+        places.entry(step(item)).or_insert(place);
+    }
+    let is_said = |item: &Value| said_steps.contains(&step(item));
+    let mut others = live.iter().enumerate().filter(|(_, item)| !is_said(item)).peekable();
+    let mut woven = Vec::with_capacity(live.len() + said.len());
+    for (index, item) in said.iter().enumerate() {
+        let next = said_steps[index..].iter().find_map(|step| places.get(step)).copied();
+        let end = next.unwrap_or(live.len());
+        while let Some((_, other)) = others.next_if(|(place, _)| *place < end) {
+            woven.push(other.clone());
+        }
+        woven.push(match places.get(&said_steps[index]) {
+            Some(place) => both(&live[*place], item),
+            None => item.clone(),
+        });
+    }
+    woven.extend(others.map(|(_, other)| other.clone()));
+    woven
+}
+
+/// Takes out of a value what is in `last` and in no set of those who own something now (`owned`). Who owns a field of an object owns
+/// that there is the object; an item of a list goes with all that is in it, unless somebody owns the item. What is empty then goes too.
+pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &Fields, owned: &Fields) {
+    let parts = place.parts();
+    match (parts, value) {
+        (Parts::Fields | Parts::Entries | Parts::Any, Value::Object(map)) => {
+            let is_struct = parts == Parts::Fields;
+            map.retain(|name, value| {
+                let step = step::field(name);
+                let (last, owned) = (last.behind(&step), owned.behind(&step));
+                let is_in = |set: &Fields| set.has_this() || is_struct && !set.is_empty();
+                let below = if parts == Parts::Any { Some(place) } else { place.field(name) };
+                (!is_in(last) || is_in(owned)) && keeps(below, value, last, owned)
+            });
+        }
+        (Parts::Values, Value::Array(items)) => items.retain(|value| {
+            let step = step::value(value);
+            !last.behind(&step).has_this() || owned.behind(&step).has_this()
+        }),
+        (Parts::Items(keys), Value::Array(items)) => items.retain_mut(|item| {
+            let step = step::item(keys, item);
+            let (last, owned) = (last.behind(&step), owned.behind(&step));
+            (!last.has_this() || owned.has_this()) && keeps(place.item(), item, last, owned)
+        }),
+        _ => {}
+    }
+}
+
+/// Prunes a value; gives whether anything is left of it.
+fn keeps(place: Option<Cursor<'_>>, value: &mut Value, last: &Fields, owned: &Fields) -> bool {
+    let Some(place) = place.filter(|_| !last.is_empty()) else { return true };
+    let is_empty = |value: &Value| match value {
+        Value::Object(map) => map.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        _ => false,
+    };
+    let was_empty = is_empty(value);
+    prune(place, value, last, owned);
+    was_empty || !is_empty(value)
+}
+
+/// Items of a list with owners of their own that cannot be told apart, if there are any: nobody can say whose they are.
+pub(crate) fn duplicate(kind: &Kind, said: &Value) -> Option<String> {
+    find_duplicate(Cursor::root(&kind.schema), said, "")
+}
+
+fn find_duplicate(place: Cursor<'_>, value: &Value, way: &str) -> Option<String> {
+    let parts = place.parts();
+    let items = match value {
+        Value::Object(map) if !matches!(parts, Parts::Whole | Parts::Any) => {
+            return map.iter().find_map(|(name, value)| {
+                find_duplicate(place.field(name)?, value, &format!("{way}.{name}"))
+            });
+        }
+        Value::Array(items) => items,
+        _ => return None,
+    };
+    let mut seen = BTreeSet::new();
+    items.iter().find_map(|item| {
+        let step = match parts {
+            Parts::Values => step::value(item),
+            Parts::Items(keys) => step::item(keys, item),
+            _ => return None,
+        };
+        let shown = step::shown(&step);
+        if !seen.insert(step) {
+            return Some(format!("{way}: duplicate entries for key {shown}"));
+        }
+        find_duplicate(place.item()?, item, &format!("{way}{shown}"))
+    })
+}

@@ -1,0 +1,173 @@
+//! Server-side apply: makes an object of what a client says of it, or changes the one that is there.
+
+use podium_types::resource::{Action, Verb};
+use podium_types::schema::{Decoded, FieldValidation};
+use podium_types::{Kind, object};
+use serde_json::{Value, json};
+
+use super::create::{complete, other_name};
+use super::read::check_verb;
+use super::update::Wanted;
+use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode, managed};
+use crate::auth::User;
+use crate::patch::{self, Author, Saying};
+use crate::status::Status;
+
+impl Pipeline {
+    /// Applies what a client says of an object, or of a part of it; gives also whether the object is new. `force` takes what others
+    /// own and want otherwise.
+    ///
+    /// # Errors
+    /// As [`Pipeline::create`] and [`Pipeline::update`], and 409 with a cause for each field that somebody else owns.
+    pub async fn apply(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        input: Input,
+        force: bool,
+        options: &WriteOptions,
+    ) -> Result<(Written, bool), Status> {
+        self.authorize_target(user, "patch", target).await?;
+        check_verb(target, Verb::Patch)?;
+        let said = said(target, input, options)?;
+        let mut refused = Status::modified(&target.resource.names, target.name);
+        for _ in 0..MOST_ATTEMPTS {
+            let present = self.view().await?.get(&target.key()).is_some();
+            if present {
+                match self.apply_to_present(user, target, &said, force, options).await {
+                    Err(status) if status.reason == "NotFound" => refused = status,
+                    done => return done.map(|written| (written, false)),
+                }
+            } else if target.subresource.is_some() {
+                return Err(Status::not_found(&target.resource.names, target.name));
+            } else {
+                match self.apply_as_new(user, target, &said, options).await {
+                    Err(status) if status.reason == "AlreadyExists" => refused = status,
+                    done => return done.map(|written| (written, true)),
+                }
+            }
+        }
+        Err(refused)
+    }
+
+    async fn apply_to_present(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        said: &Decoded,
+        force: bool,
+        options: &WriteOptions,
+    ) -> Result<Written, Status> {
+        let definition = &target.resource.definition;
+        let (said, warnings) = (of_part(target, &said.object), &said.warnings);
+        let (name, time) = (managed::name(user, options), self.now().time());
+        let author = Author { name, part: target.part_name(), time: &time };
+        let saying = Saying { author, said: &said, force };
+        let wanted = |stored: &Value, _: &Value| {
+            let managers = patch::managers_of(definition, stored);
+            let applied = patch::apply(definition, stored, &managers, &saying);
+            let (object, managers) =
+                applied.map_err(|conflicts| Status::apply_conflict(&conflicts))?;
+            Ok(Wanted { object, warnings: warnings.clone(), managers: Some(managers) })
+        };
+        self.change(user, target, options, &wanted).await
+    }
+
+    async fn apply_as_new(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        said: &Decoded,
+        options: &WriteOptions,
+    ) -> Result<Written, Status> {
+        self.authorize_target(user, "create", target).await?;
+        check_verb(target, Verb::Create)?;
+        let (names, definition) = (&target.resource.names, &target.resource.definition);
+        let uid = object::uid(&said.object);
+        if !uid.is_empty() {
+            let why = format!(
+                "uid mismatch: the provided object specified uid {uid}, and no existing object was found"
+            );
+            return Err(Status::conflict(names, target.name, &why));
+        }
+        let time = self.now().time();
+        let author = Author { name: managed::name(user, options), part: "", time: &time };
+        let owners = patch::owner_of_new(definition, &author, &of_part(target, &said.object));
+        let mut wanted = said.clone();
+        complete(target, &mut wanted.object)?;
+        let noted = owners.to_json(definition.forms[0].kind.api_version());
+        managed::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
+        self.make_object(user, target, wanted, options).await
+    }
+}
+
+/// Reads what is applied. A field that there is not cannot be anybody's, so it is refused whatever the client wants.
+fn said(target: &Target<'_>, input: Input, options: &WriteOptions) -> Result<Decoded, Status> {
+    let kind = target.kind();
+    let Decoded { mut object, warnings } = decode::decode(kind, input, FieldValidation::Warn)?;
+    let unknown: Vec<String> = warnings
+        .iter()
+        .filter_map(|warning| warning.strip_prefix("unknown field "))
+        .map(|field| format!(".{}: field not declared in schema", field.trim_matches('"')))
+        .collect();
+    if !unknown.is_empty() {
+        return Err(untyped(target, kind, &unknown.join(", ")));
+    }
+    let warnings = match options.field_validation {
+        FieldValidation::Strict if !warnings.is_empty() => {
+            let why = warnings.join(", ");
+            return Err(Status::bad_request(format!("error strict decoding patch: {why}")));
+        }
+        FieldValidation::Warn => warnings,
+        FieldValidation::Strict | FieldValidation::Ignore => Vec::new(),
+    };
+    if managed::take(&mut object).is_some() {
+        return Err(Status::bad_request("metadata.managedFields must be nil"));
+    }
+    match object::name(&object) {
+        "" => object::set_metadata(&mut object, "name", Some(target.name.into())),
+        name if name == target.name => {}
+        other => return Err(other_name(other, target.name)),
+    }
+    if let Some(twice) = patch::duplicate(kind, &object) {
+        return Err(untyped(target, kind, &twice));
+    }
+    Ok(Decoded { object, warnings })
+}
+
+fn untyped(target: &Target<'_>, kind: &Kind, why: &str) -> Status {
+    let (namespace, name) = (target.namespace, target.name);
+    let (version, kind) = (kind.api_version(), &kind.name);
+    Status::bad_request(format!(
+        "failed to create typed patch object ({namespace}/{name}; {version}, Kind={kind}): {why}"
+    ))
+}
+
+/// What is said of the part that the path names, in the stored form of the whole object. The rest is not for this path to say.
+fn of_part(target: &Target<'_>, said: &Value) -> Value {
+    let kind = &target.resource.definition.forms[0].kind;
+    let status = target.part_name() == "status";
+    let mut part = match (target.action(), target.resource.conversion()) {
+        (Some(Action::Scale), _) => {
+            let replicas = object::at(said, &["spec", "replicas"]).clone();
+            let spec = if replicas.is_null() { json!({}) } else { json!({"replicas": replicas}) };
+            json!({"metadata": said["metadata"], "spec": spec})
+        }
+        (_, Some(conversion)) => (conversion.to_storage)(said),
+        (_, None) => said.clone(),
+    };
+    let map = object::map_of(&mut part);
+    if status {
+        map.retain(|field, _| matches!(field.as_str(), "metadata" | "status"));
+    } else if target.resource.definition.has_status() {
+        map.remove("status");
+    }
+    if target.subresource.is_some() {
+        // Who it is, and what a status may note.
+        let kept = ["name", "namespace", "uid", "resourceVersion"];
+        let keeps = |field: &str| kept.contains(&field) || status && field == "annotations";
+        object::metadata_mut(&mut part).retain(|field, _| keeps(field));
+    }
+    decode::set_header(kind, &mut part);
+    part
+}

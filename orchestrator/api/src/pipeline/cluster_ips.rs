@@ -1,0 +1,277 @@
+//! The addresses of Services: from which ranges they come, who gets which, and the IPAddress that tells it.
+//!
+//! ```text
+//!   ServiceCIDR ── gives ──► claim ◄── guard ── Service
+//!                              │
+//!                              └── told by ──► IPAddress          Service, claim and IPAddress: one transaction
+//! ```
+//!
+//! The claim decides. An IPAddress is a view of it that clients can read, so one that is missing (an earlier version made none) does
+//! no harm, and a controller makes it later. One that a user makes holds the claim itself, until it is deleted.
+//!
+//! A range that is being deleted gives nothing: whoever takes an address rests on the range's object as it was. So who has seen it
+//! deleted, and nobody left with an address of it, knows that nobody comes.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use podium_store::{Guard, Record, View};
+use podium_types::cidr::Cidr;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::{ip_address, service_cidr};
+use podium_types::validation::Cause;
+use podium_types::{ObjectKey, canonical, object};
+use serde_json::{Value, json};
+
+use super::allocation::invalid;
+use super::served::parse;
+use super::write::Write;
+use super::{Config, Pipeline};
+use crate::bugs::Bug;
+use crate::seams;
+use crate::status::Status;
+
+const CLAIMS: &str = "/claims/cluster-ip/";
+/// The first addresses of a range are given only to those who ask for them by number: at most so many…
+const MOST_STATIC: u32 = 256;
+/// …at least so many, and in between one in so many.
+const FEWEST_STATIC: u32 = 16;
+/// So many addresses are tried by chance, before all are in turn: one of them is free unless nearly all are given.
+const GUESSES: usize = 16;
+/// Makes another number of a random one: odd, and with about as many ones as zeros.
+const STIR: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+
+/// The key that says who has an address.
+pub(super) fn claim(address: &str) -> String {
+    format!("{CLAIMS}{address}")
+}
+
+/// The address that a key says it of.
+pub(super) fn address_of(claim: &str) -> Option<&str> {
+    claim.strip_prefix(CLAIMS)
+}
+
+/// Where an address's IPAddress is stored.
+pub(super) fn record_key(address: &str) -> Arc<str> {
+    ObjectKey::new(resources::IP_ADDRESSES, "", address).storage_key().into()
+}
+
+/// How many addresses at the beginning are not given by themselves.
+fn static_count(range: Cidr) -> u32 {
+    let size = range.last_offset();
+    (size / 16).clamp(FEWEST_STATIC, MOST_STATIC).min(size / 2)
+}
+
+/// A range that gives addresses now, and its object.
+type Range = (Cidr, Option<Arc<Record>>);
+
+/// The ranges of all ServiceCIDRs that stay. The config's counts also before it has an object: an earlier version makes none.
+fn ranges(config: &Config, view: &View) -> Vec<Range> {
+    let default = ObjectKey::new(resources::SERVICE_CIDRS, "", service_cidr::DEFAULT).storage_key();
+    let mut ranges = Vec::new();
+    if view.get(&default).is_none() {
+        ranges.push((config.service_cidr, None));
+    }
+    for record in view.range(&ObjectKey::prefix(&resources::SERVICE_CIDRS, None)) {
+        let object = parse(record);
+        if object::deletion_timestamp(&object).is_none() {
+            ranges.extend(
+                service_cidr::ranges(&object).map(|range| (range, Some(Arc::clone(record)))),
+            );
+        }
+    }
+    ranges
+}
+
+/// Gives one Service its address.
+pub(super) struct Allocator<'a> {
+    config: &'a Config,
+    view: &'a View,
+    random: u128,
+    /// The claims that the Service has already.
+    owned: &'a BTreeSet<String>,
+    ranges: Vec<Cidr>,
+}
+
+impl<'a> Allocator<'a> {
+    pub(super) fn new(
+        config: &'a Config,
+        view: &'a View,
+        random: u128,
+        owned: &'a BTreeSet<String>,
+    ) -> Self {
+        let ranges = ranges(config, view).into_iter().map(|(range, _)| range).collect();
+        Self { config, view, random, owned, ranges }
+    }
+
+    pub(super) fn fill(&self, service: &mut Value) -> Vec<Cause> {
+        let mut causes = Vec::new();
+        let kind = object::str_at(service, &["spec", "type"]).unwrap_or("ClusterIP").to_owned();
+        let spec = object::child_mut(object::map_of(service), "spec");
+        if kind == "ExternalName" {
+            return causes;
+        }
+        let given = spec.get("clusterIP").and_then(Value::as_str).unwrap_or_default().to_owned();
+        let address = match given.as_str() {
+            "" => match self.free_address() {
+                Some(address) => Some(address.to_string()),
+                None => {
+                    causes.push(invalid(
+                        "spec.clusterIPs",
+                        &Value::Null,
+                        "failed to allocate a serviceIP: range is full",
+                    ));
+                    None
+                }
+            },
+            "None" => Some(given),
+            _ => {
+                causes.extend(self.check_address(&given));
+                Some(given)
+            }
+        };
+        if let Some(address) = address {
+            spec.insert("clusterIPs".to_owned(), json!([address]));
+            spec.insert("clusterIP".to_owned(), json!(address));
+        }
+        spec.entry("ipFamilies").or_insert_with(|| json!(["IPv4"]));
+        spec.entry("ipFamilyPolicy").or_insert_with(|| json!("SingleStack"));
+        causes
+    }
+
+    fn free_address(&self) -> Option<Ipv4Addr> {
+        if self.config.bugs.has(Bug::AddressReused) {
+            return self.ranges.first().map(|range| range.at(static_count(*range) + 1));
+        }
+        let dynamic = |range: Cidr| u128::from(range.last_offset() - static_count(range));
+        let size: u128 = self.ranges.iter().map(|range| dynamic(*range)).sum();
+        if size == 0 {
+            return None;
+        }
+        let nth = |number: u128| {
+            let mut number = number % size;
+            self.ranges.iter().find_map(|range| {
+                if let Some(beyond) = number.checked_sub(dynamic(*range)) {
+                    number = beyond;
+                    return None;
+                }
+                Some(range.at(static_count(*range) + 1 + number as u32))
+            })
+        };
+        let guesses = std::iter::successors(Some(self.random), |before| {
+            Some(before.rotate_left(64).wrapping_mul(STIR))
+        });
+        let all = (0..size).map(|step| self.random % size + step);
+        // The named ones come last: they are better left to those who ask for them.
+        let named = self
+            .ranges
+            .iter()
+            .flat_map(|range| (1..=static_count(*range)).map(|offset| range.at(offset)));
+        let mut candidates = guesses.take(GUESSES).chain(all).filter_map(nth).chain(named);
+        candidates.find(|address| self.is_free(*address))
+    }
+
+    fn is_free(&self, address: Ipv4Addr) -> bool {
+        !self.config.reserved.contains(&address)
+            && self.view.get(&claim(&address.to_string())).is_none()
+    }
+
+    /// Whether nobody but the Service itself has a key.
+    pub(super) fn is_unclaimed(&self, key: &str) -> bool {
+        self.owned.contains(key) || self.view.get(key).is_none()
+    }
+
+    fn check_address(&self, given: &str) -> Option<Cause> {
+        let address: Ipv4Addr = given.parse().ok()?;
+        if self.owned.contains(&claim(given)) {
+            return None;
+        }
+        let why = if !self.ranges.iter().any(|range| range.gives(address)) {
+            let ranges: Vec<String> = self.ranges.iter().map(Cidr::to_string).collect();
+            format!(
+                "failed to allocate IP {given}: the provided IP ({given}) is not in the valid range. The range of valid IPs is {}",
+                ranges.join(", ")
+            )
+        } else if self.is_free(address) {
+            return None;
+        } else {
+            format!("failed to allocate IP {given}: provided IP is already allocated")
+        };
+        Some(invalid("spec.clusterIPs", &json!([given]), &why))
+    }
+}
+
+impl Pipeline {
+    /// Adds to a transaction the IPAddress of an address that a Service takes, and that its range stays.
+    pub(super) fn announce(&self, address: &str, service: &Value, view: &View, write: &mut Write) {
+        let gives = |range: Cidr| address.parse().is_ok_and(|address| range.gives(address));
+        let ranges = ranges(&self.config, view);
+        if let Some((_, Some(record))) = ranges.into_iter().find(|(range, _)| gives(*range)) {
+            write.rest_on(&record);
+        }
+        let (namespace, name) = (object::namespace(service), object::name(service));
+        let mut told = ip_address::of_service(address, namespace, name);
+        object::set_metadata(&mut told, "uid", Some(json!(seams::uid(self.ids.random()))));
+        object::set_metadata(&mut told, "creationTimestamp", Some(json!(self.now().time())));
+        // One that is there was left by an earlier version, which frees addresses and does not know of this.
+        write.put(record_key(address), canonical::encode(&told));
+    }
+}
+
+/// Services and pods cannot have the same addresses.
+pub(super) fn check_range(object: &Value, config: &Config) -> Option<Cause> {
+    let pods = config.pods?.cidr;
+    let range = service_cidr::ranges(object).find(|it| it.holds(pods) || pods.holds(*it))?;
+    let why = format!("overlaps the pods' addresses {pods}");
+    Some(invalid("spec.cidrs", &json!([range.to_string()]), &why))
+}
+
+/// An IPAddress is of one that nobody has, or of the Service's that it names.
+pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
+    let name = object::name(object);
+    let Some(holder) = view.get(&claim(name)) else { return Ok(()) };
+    let parent = object::at(object, &["spec", "parentRef"]);
+    let part = |field| object::str_at(parent, &[field]).unwrap_or_default();
+    let service = ObjectKey::new(resources::SERVICES, part("namespace"), part("name"));
+    let is_named = (part("group"), part("resource")) == ("", "services")
+        && holder.value == service.storage_key().as_bytes();
+    if is_named || holder.value == record_key(name).as_bytes() {
+        return Ok(());
+    }
+    Err(Status::already_exists(&resources::IP_ADDRESSES, name))
+}
+
+/// Adds to a transaction that an IPAddress takes its address when it comes, if no Service has it; and gives it back when it goes.
+pub(super) fn settle_holder(
+    owner: &Arc<str>,
+    (old, new): (Option<&Value>, Option<&Value>),
+    view: &View,
+    write: &mut Write,
+) {
+    let Some(address) = new.or(old).map(object::name) else { return };
+    let key: Arc<str> = claim(address).into();
+    match (old, new, view.get(&key)) {
+        (None, Some(_), None) => {
+            write.guard(Guard::Absent(key.clone()));
+            write.put(key, owner.as_bytes().to_vec());
+        }
+        (None, Some(_), Some(holder)) => write.rest_on(holder),
+        (Some(_), None, Some(holder)) if holder.value == owner.as_bytes() => write.delete(key),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_of_a_range_is_left_to_those_who_ask() {
+        for (range, count) in
+            [("10.96.0.0/24", 16), ("10.96.0.0/16", 256), ("10.96.0.0/28", 7), ("10.96.0.0/30", 1)]
+        {
+            assert_eq!(static_count(range.parse().expect("a range")), count, "{range}");
+        }
+    }
+}

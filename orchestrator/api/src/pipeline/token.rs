@@ -1,0 +1,276 @@
+//! Giving tokens of ServiceAccounts, and saying whose they are.
+//!
+//! A token is signed, not stored: no transaction is made, and none is needed. So pods get theirs while nobody leads, too.
+
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+use podium_store::View;
+use podium_types::kind::resources;
+use podium_types::schema::Decoded;
+use podium_types::{GroupResource, ObjectKey, object, time, validation};
+use serde_json::{Value, json};
+
+use super::review::user_info;
+use super::served::parse;
+use super::{Input, Pipeline, Target, WriteOptions, Written, allocation, decode};
+use crate::admission::{Operation as Doing, Review, Warnings};
+use crate::auth::User;
+use crate::auth::token::{self, TokenError, account_name};
+use crate::seams;
+use crate::status::Status;
+use crate::tokens::{Bound, Claims, Keys, Named, POD_SECONDS};
+
+/// The life of a token that nobody says, in seconds.
+const DEFAULT_SECONDS: i64 = 3600;
+/// The longest life of a token, in seconds. There is an end to it, so that the keys can be replaced one day.
+const SECONDS_MAX: i64 = 365 * 24 * 3600;
+
+impl Pipeline {
+    /// Answers a TokenRequest.
+    pub(super) async fn create_token(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        input: Input,
+        options: &WriteOptions,
+    ) -> Result<Written, Status> {
+        let Decoded { object: mut request, mut warnings } =
+            decode::decode(target.kind(), input, options.field_validation)?;
+        let view = self.view_or_last().await?;
+        let Some(account) = view.get(&target.key()).map(|record| parse(record)) else {
+            return Err(Status::not_found(&target.resource.names, target.name));
+        };
+        let said = Warnings::default();
+        let review = Review {
+            user,
+            operation: Doing::Create,
+            resource: &target.resource,
+            subresource: target.part_name(),
+            namespace: target.namespace,
+            old: None,
+            state: &view,
+            now: self.now(),
+            dry_run: options.dry_run,
+            warnings: &said,
+        };
+        // What was asked for, before it is completed.
+        self.admit(review, &request).await?;
+        warnings.extend(said.take());
+        self.settle_request(target, &mut request)?;
+        let claims = self.claims(target, &request, &account, &view)?;
+        let asked = object::i64_at(&request, &["spec", "expirationSeconds"]).unwrap_or_default();
+        let seconds = asked.min(SECONDS_MAX);
+        if seconds < asked {
+            warnings.push(format!(
+                "requested expiration of {asked} seconds shortened to {seconds} seconds"
+            ));
+            request["spec"]["expirationSeconds"] = json!(seconds);
+        }
+        let keys = self.token_keys().ok_or_else(|| {
+            Status::service_unavailable(
+                "this cluster gives no tokens until all its nodes know them",
+            )
+        })?;
+        let token = keys.sign(&claims).map_err(Status::internal)?;
+        let end = Timestamp::from_second(claims.iat).unwrap_or_default();
+        let end = end.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(end);
+        let status = json!({"token": token, "expirationTimestamp": time::print_time(end)});
+        object::map_of(&mut request).insert("status".to_owned(), status);
+        Ok(Written { object: request, revision: 0, warnings })
+    }
+
+    /// Completes a request, and refuses one that contradicts its path or asks for what cannot be.
+    fn settle_request(&self, target: &Target<'_>, request: &mut Value) -> Result<(), Status> {
+        for (field, wanted) in [("name", target.name), ("namespace", target.namespace)] {
+            let given = object::str_at(request, &["metadata", field]).unwrap_or_default();
+            if !given.is_empty() && given != wanted {
+                let why = format!("must match the service account {field} if specified");
+                let cause = allocation::invalid(&format!("metadata.{field}"), &given.into(), &why);
+                return Err(Status::invalid(target.kind(), target.name, &[cause]));
+            }
+            object::set_metadata(request, field, Some(wanted.into()));
+        }
+        object::set_metadata(request, "creationTimestamp", Some(json!(self.now().time())));
+        let spec = object::child_mut(object::map_of(request), "spec");
+        if spec.get("audiences").and_then(Value::as_array).is_none_or(Vec::is_empty) {
+            spec.insert("audiences".to_owned(), json!([self.config.issuer]));
+        }
+        // As for Kubernetes, 0 is what nobody has said.
+        if spec.get("expirationSeconds").and_then(Value::as_i64).unwrap_or_default() == 0 {
+            spec.insert("expirationSeconds".to_owned(), json!(DEFAULT_SECONDS));
+        }
+        let causes = validation::token::request(request);
+        if causes.is_empty() { Ok(()) } else { Err(Status::invalid(target.kind(), "", &causes)) }
+    }
+
+    fn claims(
+        &self,
+        target: &Target<'_>,
+        request: &Value,
+        account: &Value,
+        view: &View,
+    ) -> Result<Claims, Status> {
+        let spec = object::at(request, &["spec"]);
+        let audiences = object::list_at(spec, &["audiences"]).iter();
+        let audiences = audiences.filter_map(Value::as_str).map(str::to_owned);
+        let now = self.now().wall.as_second();
+        let seconds = object::i64_at(spec, &["expirationSeconds"]).unwrap_or_default();
+        let serviceaccount = named(account);
+        let mut claims = Claims {
+            aud: audiences.collect(),
+            exp: now.saturating_add(seconds.min(SECONDS_MAX)),
+            iat: now,
+            iss: self.config.issuer.clone(),
+            jti: seams::uid(self.ids.random()),
+            bound: Bound {
+                namespace: target.namespace.to_owned(),
+                serviceaccount,
+                ..Bound::default()
+            },
+            nbf: now,
+            sub: account_name(target.namespace, target.name),
+        };
+        bind(target, object::at(spec, &["boundObjectRef"]), view, &mut claims.bound)?;
+        if claims.bound.pod.is_some() && seconds == POD_SECONDS && claims.is_for_the_api() {
+            // Every pod has this one, and programs that read it once at their start shall not lose the API after an hour. It ends with
+            // the pod in any case.
+            claims.bound.warnafter = Some(claims.exp);
+            claims.exp = now.saturating_add(SECONDS_MAX);
+        }
+        Ok(claims)
+    }
+
+    /// The keys that tokens are signed by, as far as this server knows.
+    #[must_use]
+    pub fn token_keys(&self) -> Option<Arc<Keys>> {
+        self.keys.of(&self.store.local())
+    }
+
+    /// Whether what a token says is true, by what this server knows.
+    ///
+    /// # Errors
+    /// Why it is not.
+    pub fn check_token(&self, claims: &Claims) -> Result<(), TokenError> {
+        token::check(claims, &self.store.local(), self.now().wall)
+    }
+
+    /// The same. Where something is missing the newest state is asked: the token may have been made on another server just now.
+    ///
+    /// # Errors
+    /// The store's; inside, why it is not.
+    pub async fn check_token_anew(
+        &self,
+        claims: &Claims,
+    ) -> Result<Result<(), TokenError>, Status> {
+        match self.check_token(claims) {
+            Err(TokenError::Absent(..)) => {
+                let view = self.view_or_last().await?;
+                Ok(token::check(claims, &view, self.now().wall))
+            }
+            checked => Ok(checked),
+        }
+    }
+
+    /// Answers a TokenReview.
+    pub(super) async fn review_token(&self, spec: &Value) -> Result<Value, Status> {
+        let token = object::str_at(spec, &["token"]).unwrap_or_default();
+        if token.is_empty() {
+            return Err(Status::bad_request("token is required for TokenReview in authentication"));
+        }
+        let wanted = object::list_at(spec, &["audiences"]).iter();
+        let wanted: Vec<String> = wanted.filter_map(Value::as_str).map(str::to_owned).collect();
+        let opened = self.token_keys().and_then(|keys| keys.open(token));
+        let checked = match &opened {
+            None => Err(TokenError::Invalid),
+            Some(claims) => match audiences(claims, &wanted) {
+                Ok(audiences) => self.check_token_anew(claims).await?.map(|()| (claims, audiences)),
+                Err(error) => Err(error),
+            },
+        };
+        Ok(match checked {
+            Ok((claims, audiences)) => json!({
+                "authenticated": true, "user": user_info(&token::user(claims)), "audiences": audiences,
+            }),
+            Err(error) => json!({"user": {}, "error": format!("[{error}]")}),
+        })
+    }
+}
+
+/// For which of those who ask the token is. Who says nothing asks for the API.
+fn audiences(claims: &Claims, wanted: &[String]) -> Result<Vec<String>, TokenError> {
+    let api = std::slice::from_ref(&claims.iss);
+    let wanted = if wanted.is_empty() { api } else { wanted };
+    let both: Vec<String> = wanted.iter().filter(|it| claims.aud.contains(it)).cloned().collect();
+    if both.is_empty() {
+        return Err(TokenError::Audience(claims.aud.clone(), wanted.to_vec()));
+    }
+    Ok(both)
+}
+
+fn named(object: &Value) -> Named {
+    Named { name: object::name(object).to_owned(), uid: object::uid(object).to_owned() }
+}
+
+/// Binds a token to the object that the request names.
+fn bind(
+    target: &Target<'_>,
+    reference: &Value,
+    view: &View,
+    bound: &mut Bound,
+) -> Result<(), Status> {
+    if reference.is_null() {
+        return Ok(());
+    }
+    let text = |field| object::str_at(reference, &[field]).unwrap_or_default();
+    let get = |resource: &GroupResource, namespace: &str, name: &str| {
+        let key = ObjectKey::new(resource.clone(), namespace, name);
+        let found = view.get(&key.storage_key()).map(|record| parse(record));
+        found.ok_or_else(|| Status::not_found(resource, name))
+    };
+    let name = text("name");
+    let object = match (text("apiVersion"), text("kind")) {
+        ("v1" | "", "Pod") => {
+            let pod = get(&resources::PODS, target.namespace, name)?;
+            let account = object::str_at(&pod, &["spec", "serviceAccountName"]);
+            if account != Some(target.name) {
+                return Err(Status::bad_request(format!(
+                    "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
+                    target.name
+                )));
+            }
+            if let Some(node) = object::str_at(&pod, &["spec", "nodeName"]) {
+                let absent = Named { name: node.to_owned(), uid: String::new() };
+                let node = get(&resources::NODES, "", node);
+                bound.node = Some(node.map_or(absent, |node| named(&node)));
+            }
+            bound.pod = Some(named(&pod));
+            pod
+        }
+        ("v1" | "", "Secret") => {
+            let secret = get(&resources::SECRETS, target.namespace, name)?;
+            bound.secret = Some(named(&secret));
+            secret
+        }
+        ("v1" | "", "Node") => {
+            let node = get(&resources::NODES, "", name)?;
+            bound.node = Some(named(&node));
+            node
+        }
+        (version, kind) => {
+            let what = format!("cannot bind token to object of type {version}, Kind={kind}");
+            return Err(Status::bad_request(what));
+        }
+    };
+    let (wanted, found) = (text("uid"), object::uid(&object));
+    if !wanted.is_empty() && wanted != found {
+        return Err(Status::conflict(
+            &GroupResource::named("", text("kind")),
+            name,
+            &format!(
+                "the UID in the bound object reference ({wanted}) does not match the UID in record. The object might have been deleted and then recreated"
+            ),
+        ));
+    }
+    Ok(())
+}

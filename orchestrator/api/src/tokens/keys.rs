@@ -1,0 +1,252 @@
+//! The keys that sign tokens: ECDSA on P-256 with SHA-256, `ES256` of RFC 7518.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use ring::error::{KeyRejected, Unspecified};
+use ring::rand::SystemRandom;
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _,
+    UnparsedPublicKey,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::Claims;
+
+const ALGORITHM: &str = "ES256";
+/// A token names a handful of objects, and audiences. Longer texts are not looked at.
+const TOKEN_BYTES_MAX: usize = 16 * 1024;
+
+/// Why there are no keys.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    /// The record is of another form.
+    #[error("the keys for tokens cannot be read: {0}")]
+    Unreadable(#[from] serde_json::Error),
+    /// There is none in it.
+    #[error("there is no key for tokens")]
+    None,
+    /// One of them is no key.
+    #[error("a key for tokens is none: {0}")]
+    Rejected(String),
+    /// None can be made.
+    #[error("a key for tokens cannot be made")]
+    Made,
+}
+
+impl From<Unspecified> for KeyError {
+    fn from(_: Unspecified) -> Self {
+        Self::Made
+    }
+}
+
+impl From<KeyRejected> for KeyError {
+    fn from(reason: KeyRejected) -> Self {
+        Self::Rejected(reason.to_string())
+    }
+}
+
+/// As they are kept: JSON, whose fields may grow.
+#[derive(Serialize, Deserialize)]
+struct Kept {
+    /// The first one signs.
+    keys: Vec<KeptKey>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct KeptKey {
+    /// PKCS#8, base64.
+    private: String,
+}
+
+/// See the module.
+pub struct Keys(Vec<Key>);
+
+struct Key {
+    id: String,
+    pair: EcdsaKeyPair,
+}
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_list().entries(self.0.iter().map(|key| &key.id)).finish()
+    }
+}
+
+#[derive(Deserialize)]
+struct Header<'a> {
+    alg: &'a str,
+    #[serde(default)]
+    kid: &'a str,
+}
+
+impl Keys {
+    /// A record with one new key.
+    ///
+    /// # Errors
+    /// When there is no randomness.
+    pub fn make() -> Result<Vec<u8>, KeyError> {
+        let key =
+            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())?;
+        let kept = Kept { keys: vec![KeptKey { private: STANDARD.encode(key) }] };
+        Ok(serde_json::to_vec(&kept)?)
+    }
+
+    /// Reads a record.
+    ///
+    /// # Errors
+    /// When it has no keys, or one that cannot be read.
+    pub fn read(record: &[u8]) -> Result<Self, KeyError> {
+        let kept: Kept = serde_json::from_slice(record)?;
+        let keys: Vec<Key> = kept.keys.iter().map(Key::read).collect::<Result<_, _>>()?;
+        if keys.is_empty() { Err(KeyError::None) } else { Ok(Self(keys)) }
+    }
+
+    /// A token that says this.
+    ///
+    /// # Errors
+    /// When there is no randomness.
+    pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
+        let key = self.0.first().ok_or(KeyError::None)?;
+        let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": "JWT"});
+        let part = |text: &str| URL_SAFE_NO_PAD.encode(text);
+        let signed =
+            format!("{}.{}", part(&header.to_string()), part(&serde_json::to_string(claims)?));
+        let signature = key.pair.sign(&SystemRandom::new(), signed.as_bytes())?;
+        Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+    }
+
+    /// What a token says, if one of the keys has signed it.
+    #[must_use]
+    pub fn open(&self, token: &str) -> Option<Claims> {
+        if token.len() > TOKEN_BYTES_MAX {
+            return None;
+        }
+        let (signed, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let bytes = |part: &str| URL_SAFE_NO_PAD.decode(part).ok();
+        let header = bytes(header)?;
+        let header: Header<'_> = serde_json::from_slice(&header).ok()?;
+        let signature = bytes(signature)?;
+        let key = self.0.iter().find(|key| key.id == header.kid)?;
+        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.pair.public_key());
+        if header.alg != ALGORITHM || public.verify(signed.as_bytes(), &signature).is_err() {
+            return None;
+        }
+        serde_json::from_slice(&bytes(claims)?).ok()
+    }
+
+    /// Their public halves, for others who want to check a token: a JWK Set (RFC 7517).
+    #[must_use]
+    pub fn public(&self) -> Value {
+        let keys: Vec<Value> = self.0.iter().map(Key::public).collect();
+        json!({"keys": keys})
+    }
+}
+
+impl Key {
+    fn read(kept: &KeptKey) -> Result<Self, KeyError> {
+        let private = STANDARD.decode(&kept.private);
+        let private = private.map_err(|error| KeyError::Rejected(error.to_string()))?;
+        let random = SystemRandom::new();
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &private, &random)?;
+        let id = URL_SAFE_NO_PAD.encode(Sha256::digest(pair.public_key()));
+        Ok(Self { id, pair })
+    }
+
+    fn public(&self) -> Value {
+        // A point is a byte that says so, and its two coordinates.
+        let point = self.pair.public_key().as_ref();
+        let (x, y) = point.get(1..).unwrap_or_default().split_at(point.len() / 2);
+        json!({
+            "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": ALGORITHM,
+            "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Bound;
+    use super::*;
+
+    fn claims() -> Claims {
+        Claims {
+            aud: vec!["a".to_owned()],
+            exp: 2,
+            iat: 1,
+            iss: "i".to_owned(),
+            jti: "j".to_owned(),
+            bound: Bound { namespace: "ns".to_owned(), ..Bound::default() },
+            nbf: 1,
+            sub: "s".to_owned(),
+        }
+    }
+
+    fn new() -> Keys {
+        Keys::read(&Keys::make().expect("a record")).expect("a key")
+    }
+
+    /// The same token with another part.
+    fn with(token: &str, place: usize, part: &str) -> String {
+        let mut parts: Vec<&str> = token.split('.').collect();
+        parts[place] = part;
+        parts.join(".")
+    }
+
+    #[test]
+    fn what_was_signed_is_read_and_nothing_else() {
+        let keys = new();
+        let token = keys.sign(&claims()).expect("signed");
+        assert_eq!(keys.open(&token), Some(claims()));
+        assert_eq!(new().open(&token), None, "another cluster's");
+        let greedy = Claims { sub: "admin".to_owned(), ..claims() };
+        let text = |value: &str| URL_SAFE_NO_PAD.encode(value);
+        let other = text(&serde_json::to_string(&greedy).expect("JSON"));
+        let unsigned = text(&json!({"alg": "none", "kid": keys.0[0].id}).to_string());
+        for forged in [
+            with(&token, 1, &other),
+            with(&token, 0, &unsigned),
+            with(&with(&token, 0, &unsigned), 2, ""),
+            with(&token, 2, &text(&"x".repeat(64))),
+            "a.b".to_owned(),
+            String::new(),
+            format!("{token}{}", "x".repeat(TOKEN_BYTES_MAX)),
+        ] {
+            assert_eq!(keys.open(&forged), None, "{forged}");
+        }
+    }
+
+    #[test]
+    fn a_key_that_signs_no_more_still_counts() {
+        let (old, new) = (Keys::make().expect("a record"), Keys::make().expect("a record"));
+        let before = Keys::read(&old).expect("a key").sign(&claims()).expect("signed");
+        let mut both: Value = serde_json::from_slice(&new).expect("JSON");
+        let old: Value = serde_json::from_slice(&old).expect("JSON");
+        both["keys"].as_array_mut().expect("keys").push(old["keys"][0].clone());
+        let both = Keys::read(both.to_string().as_bytes()).expect("two keys");
+        assert_eq!(both.open(&before), Some(claims()));
+        let after = both.sign(&claims()).expect("signed");
+        assert_eq!(Keys::read(&new).expect("a key").open(&after), Some(claims()));
+        let public = both.public();
+        assert_eq!(public["keys"].as_array().map(Vec::len), Some(2));
+        assert_eq!(public["keys"][0]["x"].as_str().map(str::len), Some(43), "32 bytes");
+        assert_eq!(public["keys"][0]["y"].as_str().map(str::len), Some(43), "32 bytes");
+    }
+
+    #[test]
+    fn first_form_of_keys_and_tokens_is_read_for_ever() {
+        // Frozen: a record as the first version wrote it, and a token that OpenSSL has signed with its key.
+        let record = br#"{"keys":[{"private":"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg/EvfbJp+6i9NeXEJzgSeJNz0PT5z3e5hmQv7f9h2sPShRANCAATJm2aKC5L0ND1B0wh0x9nJYcHEJ879xxt+kvBr8x1msruP4N2kU8ajqKK6quGyV2TXGU05eEVzVV6NDEgJ5DYz"}]}"#;
+        let token = "eyJhbGciOiJFUzI1NiIsImtpZCI6IlRwZm8yNllfckhxbWgtZ0w5WGh5UUhSSUJkOXBLdkluSkhPVW9NclBFY0kiLCJ0eXAiOiJKV1QifQ.\
+            eyJhdWQiOlsiYSJdLCJleHAiOjIsImlhdCI6MSwiaXNzIjoiaSIsImp0aSI6ImoiLCJrdWJlcm5ldGVzLmlvIjp7Im5hbWVzcGFjZSI6Im5zIiwic2VydmljZWFjY291bnQiOnsibmFtZSI6IiJ9fSwibmJmIjoxLCJzdWIiOiJzIn0.\
+            m7u-7h-gzrEsvCGRoaBg0reF2EvlCD_VBZBTcuGgt3qcIDBii6WnsSCnz8UwAI-GfYH5_HHOZ1D6p4fWNijEuw";
+        let keys = Keys::read(record).expect("a key");
+        assert_eq!(keys.open(token), Some(claims()));
+        assert!(matches!(Keys::read(br#"{"keys":[]}"#), Err(KeyError::None)));
+        assert!(matches!(Keys::read(&record[..record.len() - 1]), Err(KeyError::Unreadable(_))));
+    }
+}

@@ -1,0 +1,137 @@
+//! What clients of a real API server rely on, and no other test says.
+
+use super::*;
+
+fn since(revision: u64) -> WatchOptions {
+    WatchOptions { resource_version: Some(revision), ..WatchOptions::default() }
+}
+
+#[test]
+fn a_watch_begins_where_it_is_told_and_all_hear_the_same() {
+    block_on(async {
+        let world = World::new().await;
+        let first = world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("created");
+        let data = |value: &str| json!({"data": {"a": value}});
+        let second = world.merge(&config_key("a"), "", data("2")).await.expect("changed");
+        world.merge(&config_key("a"), "", data("3")).await.expect("changed");
+        world.create(resources::CONFIG_MAPS, config_map("b")).await.expect("created");
+        world.delete(&config_key("a"), &DeleteOptions::default()).await.expect("deleted");
+        let follow = async |revision: u64, count: usize| {
+            let mut watcher =
+                world.watch(resources::CONFIG_MAPS, since(revision)).await.expect("a watch");
+            let mut heard = Vec::new();
+            while heard.len() < count {
+                let event = watcher.next().await.expect("an event");
+                let object = event.object.value();
+                heard.push((told(&event), object::resource_version(&object).map(str::to_owned)));
+            }
+            heard
+        };
+        let all = follow(first.revision, 4).await;
+        let names: Vec<&str> = all.iter().map(|(told, _)| told.as_str()).collect();
+        assert_eq!(names, ["MODIFIED a", "MODIFIED a", "ADDED b", "DELETED a"]);
+        // Whoever comes later, or begins again behind what it has seen, hears the same in the same order.
+        assert_eq!(follow(first.revision, 4).await, all);
+        assert_eq!(follow(second.revision, 3).await, all[1..]);
+    });
+}
+
+#[test]
+fn a_finalizer_keeps_a_namespace() {
+    block_on(async {
+        let world = World::new().await;
+        let key = ObjectKey::of_namespace("n");
+        world
+            .create(resources::NAMESPACES, json!({"metadata": {"name": "n"}}))
+            .await
+            .expect("made");
+        let finalize = async |finalizers: Value| {
+            let mut namespace = world.get(&key).await.expect("it is there");
+            namespace["spec"]["finalizers"] = finalizers;
+            let target =
+                world.pipeline.target(&key).expect("served").part("finalize").expect("a part");
+            let options = WriteOptions::default();
+            world.pipeline.update(&world.admin, &target, namespace.into(), &options).await
+        };
+        let both = json!(["kubernetes", "example.com/mine"]);
+        let kept = finalize(both.clone()).await.expect("finalized").object;
+        assert_eq!(kept["spec"]["finalizers"], both);
+        world.delete(&key, &DeleteOptions::default()).await.expect("going");
+        finalize(json!(["example.com/mine"])).await.expect("emptied");
+        assert_eq!(world.get(&key).await.expect("kept")["status"]["phase"], "Terminating");
+        finalize(json!([])).await.expect("let go");
+        assert_eq!(told_of(world.get(&key).await).0, 404);
+    });
+}
+
+#[test]
+fn a_pods_generation_counts_what_is_asked_of_it() {
+    block_on(async {
+        let world = World::new().await;
+        let made = world.create(resources::PODS, pod("p")).await.expect("created").object;
+        let pods = [(pod_key("p"), object::uid(&made).to_owned())];
+        world.pipeline.bind(&world.admin, "n1", &pods).await.expect("decided")[0]
+            .clone()
+            .expect("bound");
+        assert_eq!(
+            (object::generation(&made), &made["status"]["qosClass"]),
+            (1, &json!("BestEffort"))
+        );
+        let image = json!({"spec": {"containers": [{"name": "c", "image": "j"}]}});
+        let patch = Patch::strategic(image).expect("a patch");
+        let target = world.pipeline.target(&pods[0].0).expect("served");
+        let options = WriteOptions::default();
+        let changed = world.pipeline.patch(&world.admin, &target, &patch, &options).await;
+        assert_eq!(object::generation(&changed.expect("changed").object), 2);
+        let label = json!({"metadata": {"labels": {"a": "b"}}});
+        let labelled = world.merge(&pods[0].0, "", label).await.expect("labelled").object;
+        assert_eq!(object::generation(&labelled), 2, "a label asks nothing");
+        let deadline = json!({"spec": {"activeDeadlineSeconds": 7}});
+        let limited = world.merge(&pods[0].0, "", deadline).await.expect("limited").object;
+        assert_eq!(object::generation(&limited), 3);
+        let going = world.delete(&pods[0].0, &DeleteOptions::default()).await.expect("going");
+        assert_eq!(object::generation(&going), 4);
+    });
+}
+
+#[test]
+fn a_class_keeps_its_value() {
+    block_on(async {
+        let world = World::new().await;
+        let class = json!({"metadata": {"name": "c"}, "value": 7});
+        world.create(resources::PRIORITY_CLASSES, class).await.expect("created");
+        let key = ObjectKey::new(resources::PRIORITY_CLASSES, "", "c");
+        for fixed in [json!({"value": 8}), json!({"preemptionPolicy": "Never"})] {
+            assert_eq!(told_of(world.merge(&key, "", fixed).await).0, 422);
+        }
+        world.merge(&key, "", json!({"description": "other"})).await.expect("changed");
+    });
+}
+
+#[test]
+fn a_quotas_status_says_its_limits_again_whoever_writes_others() {
+    block_on(async {
+        let world = World::new().await;
+        let quota = json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": {"pods": "5"}}});
+        world.create(resources::RESOURCE_QUOTAS, quota).await.expect("created");
+        let key = ObjectKey::new(resources::RESOURCE_QUOTAS, "default", "q");
+        let other = json!({"status": {"hard": {"pods": "9"}}});
+        let answer = world.merge(&key, "status", other).await.expect("written").object;
+        assert_eq!(answer["status"]["hard"]["pods"], "9");
+        let counted = world.get(&key).await.expect("a quota");
+        assert_eq!(counted["spec"]["hard"]["pods"], "5");
+        assert_eq!(counted["status"], json!({"hard": {"pods": "5"}, "used": {"pods": "0"}}));
+    });
+}
+
+#[test]
+fn data_without_a_name_is_refused() {
+    block_on(async {
+        let world = World::new().await;
+        for (resource, value) in [(resources::CONFIG_MAPS, "v"), (resources::SECRETS, "dg==")] {
+            let object =
+                json!({"metadata": {"name": "c", "namespace": "default"}, "data": {"": value}});
+            assert_eq!(told_of(world.create(resource, object).await).0, 422);
+        }
+    });
+}

@@ -1,0 +1,199 @@
+//! Whatever discovery names can be made, found, watched, changed in all its parts, and removed.
+
+use super::*;
+
+const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
+const CHOSEN: &str = "labelSelector=life%3Dtold";
+
+/// The least that the API takes of a kind, beside its metadata; a new kind brings its own.
+fn example(resource: &str) -> Value {
+    let pod = json!({"containers": [{"name": "c", "image": "i"}]});
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod});
+    let workload = json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
+    match resource {
+        "configmaps" | "namespaces" | "nodes" | "secrets" | "serviceaccounts" | "leases"
+        | "endpoints" | "machines" | "people" => json!({}),
+        "certificatesigningrequests" => {
+            let key = rcgen::KeyPair::generate().expect("a key");
+            let request = rcgen::CertificateParams::default().serialize_request(&key);
+            let text = request.and_then(|request| request.pem()).expect("a request");
+            let text = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, text);
+            json!({"spec": {"request": text, "signerName": "example.com/signer", "usages": ["client auth"]}})
+        }
+        "clusterrolebindings" | "rolebindings" => {
+            json!({"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "view"}})
+        }
+        "clusterroles" | "roles" => json!({"rules": []}),
+        "clusterupgrades" => json!({"spec": {"channel": {"url": "https://example.com/podium"}}}),
+        "controllerrevisions" => json!({"revision": 1, "data": {"spec": {"any": "thing"}}}),
+        "deployments" | "replicasets" => workload,
+        "endpointslices" => {
+            json!({"addressType": "IPv4", "endpoints": [{"addresses": ["10.0.0.1"]}]})
+        }
+        "events" => json!({"involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}}),
+        "events.k8s.io" => json!({
+            "regarding": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "Started", "action": "Starting",
+            "eventTime": "2026-11-21T10:00:00.000000Z", "type": "Normal", "reportingController": "a.b/c", "reportingInstance": "i",
+        }),
+        "ipaddresses" => json!({"spec": {"parentRef": {"resource": "gateways", "name": "g"}}}),
+        "limitranges" => json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}}),
+        "poddisruptionbudgets" => json!({"spec": {"minAvailable": 1}}),
+        "pods" => json!({"spec": pod}),
+        "podtemplates" => json!({"template": template}),
+        "priorityclasses" => json!({"value": 7}),
+        "resourcequotas" => json!({"spec": {"hard": {"pods": "5"}}}),
+        "servicecidrs" => json!({"spec": {"cidrs": ["203.0.113.0/24"]}}),
+        "services" => json!({"spec": {"ports": [{"port": 80}]}}),
+        other => panic!("{other} has no example"),
+    }
+}
+
+/// What objects may be called.
+fn names(resource: &str) -> Vec<&'static str> {
+    match resource {
+        "clusterupgrades" => vec!["cluster"],
+        "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
+        _ => vec!["life-a", "life-b"],
+    }
+}
+
+/// One row of discovery, and where it leads.
+struct Kind<'a> {
+    server: &'a Running,
+    row: &'a Value,
+    name: &'a str,
+    collection: String,
+}
+
+impl Kind<'_> {
+    fn has(&self, verb: &str) -> bool {
+        self.row["verbs"].as_array().is_some_and(|verbs| verbs.iter().any(|it| it == verb))
+    }
+
+    async fn call(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> Value {
+        let path = format!("{}{path}", self.collection);
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let (code, _, text) = self.server.call(method, &path, headers, &body).await;
+        assert!((200..300).contains(&code), "{method} {path}: {code} {text}");
+        parsed(&text)
+    }
+
+    async fn chosen(&self) -> Vec<Value> {
+        let list = self.call("GET", &format!("?{CHOSEN}"), &[], &Value::Null).await;
+        list["items"].as_array().expect("items").clone()
+    }
+
+    /// The whole life of some objects.
+    async fn live(&self, example: Value, names: &[&str], parts: &[&str]) {
+        let since = self.call("GET", "", &[], &Value::Null).await;
+        let since = since["metadata"]["resourceVersion"].as_str().expect("a version").to_owned();
+        for name in names {
+            let mut object = example.clone();
+            object["metadata"] = json!({"name": name, "labels": {"life": "told"}});
+            let made = self.call("POST", "", &[], &object).await;
+            assert_eq!(made["kind"], self.row["kind"]);
+            // A quota is counted meanwhile, so it is another version of the same object.
+            let found = self.call("GET", &format!("/{name}"), &[], &Value::Null).await;
+            assert_eq!(object::uid(&found), object::uid(&made));
+        }
+        assert_eq!(self.chosen().await.len(), names.len(), "{}", self.name);
+
+        let one = format!("/{}", names[0]);
+        let patch = json!({"metadata": {"annotations": {"patched": "yes"}}});
+        let mut object = self.call("PATCH", &one, &[MERGE], &patch).await;
+        assert_eq!(object["metadata"]["annotations"]["patched"], "yes");
+        object["metadata"]["annotations"]["updated"] = json!("yes");
+        let updated = self.call("PUT", &one, &[], &object).await;
+        assert_eq!(updated["metadata"]["annotations"], json!({"patched": "yes", "updated": "yes"}));
+        if parts.contains(&"status") {
+            self.tell_status(&format!("{one}/status")).await;
+        }
+        let follow = format!("{}?watch=1&resourceVersion={since}&{CHOSEN}", self.collection);
+        let mut events = Lines::of(self.server.admin(request("GET", &follow, &[], "")).await);
+        self.end(names).await;
+        let mut seen = Vec::new();
+        while seen.last().is_none_or(|last| last != "DELETED") {
+            let event = events.next().await.expect("an event");
+            if event["object"]["metadata"]["name"] == names[0] {
+                seen.push(event["type"].as_str().expect("a type").to_owned());
+            }
+        }
+        seen.dedup();
+        assert_eq!(seen, ["ADDED", "MODIFIED", "DELETED"], "{}", self.name);
+    }
+
+    /// A status is read, patched and replaced, and the rest of the object stays.
+    async fn tell_status(&self, path: &str) {
+        let before = self.call("GET", path, &[], &Value::Null).await;
+        assert_eq!(before["kind"], self.row["kind"]);
+        let patch = json!({"metadata": {"annotations": {"status": "patched"}}, "spec": null});
+        let mut object = self.call("PATCH", path, &[MERGE], &patch).await;
+        assert_eq!(object["metadata"]["annotations"]["status"], "patched");
+        assert_eq!(object["spec"], before["spec"], "{}", self.name);
+        object["metadata"]["annotations"]["status"] = json!("updated");
+        let updated = self.call("PUT", path, &[], &object).await;
+        assert_eq!(updated["metadata"]["annotations"]["status"], "updated");
+    }
+
+    /// One goes by itself, and the others together where that can be asked. Who is kept by a finalizer loses it as its controller
+    /// would take it away.
+    async fn end(&self, names: &[&str]) {
+        self.call("DELETE", &format!("/{}", names[0]), &[], &Value::Null).await;
+        if self.has("deletecollection") {
+            self.call("DELETE", &format!("?{CHOSEN}"), &[], &Value::Null).await;
+        } else {
+            for name in &names[1..] {
+                self.call("DELETE", &format!("/{name}"), &[], &Value::Null).await;
+            }
+        }
+        for mut kept in self.chosen().await {
+            let path = format!("/{}", object::name(&kept));
+            if self.name == "namespaces" {
+                kept["spec"]["finalizers"] = json!([]);
+                self.call("PUT", &format!("{path}/finalize"), &[], &kept).await;
+            } else {
+                let bare = json!({"metadata": {"finalizers": null}});
+                self.call("PATCH", &path, &[MERGE], &bare).await;
+            }
+        }
+        assert_eq!(self.chosen().await, [] as [Value; 0], "{}", self.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_goes_through_its_life() {
+    let server = server().await;
+    let (_, _, groups) = server.get("/apis", &[]).await;
+    let groups = parsed(&groups)["groups"].as_array().expect("groups").clone();
+    let versions = groups.iter().map(|group| {
+        assert_eq!(group["preferredVersion"], group["versions"][0], "the first is preferred");
+        format!("/apis/{}", group["preferredVersion"]["groupVersion"].as_str().expect("a version"))
+    });
+    let mut lives = 0;
+    for path in ["/api/v1".to_owned()].into_iter().chain(versions) {
+        let (_, _, list) = server.get(&path, &[]).await;
+        let rows = parsed(&list)["resources"].as_array().expect("resources").clone();
+        for row in &rows {
+            let name = row["name"].as_str().expect("a name");
+            let below = rows.iter().filter_map(|row| row["name"].as_str()?.split_once('/'));
+            let parts: Vec<&str> = below.filter(|it| it.0 == name).map(|it| it.1).collect();
+            let space = if row["namespaced"] == true { "/namespaces/default" } else { "" };
+            let collection = format!("{path}{space}/{name}");
+            let kind = Kind { server: &server, row, name, collection };
+            if kind.has("list") {
+                let example_of =
+                    if path.ends_with("events.k8s.io/v1") { "events.k8s.io" } else { name };
+                kind.live(example(example_of), &names(name), &parts).await;
+                lives += 1;
+            }
+        }
+    }
+    assert!(lives > 20, "{lives} kinds");
+    server.stop().await;
+}

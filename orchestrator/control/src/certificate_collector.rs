@@ -1,0 +1,97 @@
+//! Removal of requests for certificates that nobody waits for any more. A certificate outlives its request.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::k8s::api::certificates::v1::CertificateSigningRequest;
+use podium_types::{Now, ObjectKey, Propagation, Step};
+
+use crate::controller::Controller;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::pod::elapsed;
+use crate::world::{Change, World};
+
+/// How long a request waits for somebody to decide on it. These are Kubernetes' figures.
+const UNDECIDED: Duration = Duration::from_secs(24 * 3600);
+/// How long it is kept after the last word about it, so that its sender can take the certificate.
+const DECIDED: Duration = Duration::from_secs(3600);
+
+/// See the module.
+#[derive(Debug, Clone, Copy)]
+pub struct CertificateCollector;
+
+impl Controller for CertificateCollector {
+    fn name(&self) -> &'static str {
+        "certificate-collector"
+    }
+
+    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+        let concerns = change.key.resource == CertificateSigningRequest::RESOURCE;
+        if concerns { vec![(*change.key).clone()] } else { Vec::new() }
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+        let mut plan = Plan::nothing();
+        let request = world.get::<CertificateSigningRequest>(key);
+        let (Some(object), Some(request)) = (world.object(key), request) else { return plan };
+        if object.terminating() {
+            return plan;
+        }
+        let (since, kept) = match last_word(request) {
+            Some(said) => (said, DECIDED),
+            None => (object.metadata.created, UNDECIDED),
+        };
+        let left = kept.saturating_sub(elapsed(since, now));
+        if !left.is_zero() {
+            plan.wake(left);
+            return plan;
+        }
+        plan.push(Step::Delete {
+            key: key.clone(),
+            uid: object.uid().to_owned(),
+            grace_seconds: None,
+            propagation: Propagation::Background,
+        });
+        plan
+    }
+}
+
+/// When something was decided about it last.
+fn last_word(request: &CertificateSigningRequest) -> Option<Timestamp> {
+    let conditions = request.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().filter_map(|it| Some(it.last_update_time.as_ref()?.0)).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::ObjectEvent;
+
+    fn plan(conditions: &Value) -> Plan {
+        let key = ObjectKey::new(CertificateSigningRequest::RESOURCE, "", "jane");
+        let request = json!({
+            "metadata": {"name": "jane", "uid": "u", "creationTimestamp": "2026-11-21T00:00:00Z"},
+            "spec": {"request": "", "signerName": "a.b/c", "usages": []}, "status": {"conditions": conditions},
+        });
+        let mut world = World::new();
+        world.apply(&ObjectEvent::put(key.clone(), 1, request.to_string().as_bytes()));
+        let wall = "2026-11-21T10:00:00Z".parse().expect("a time");
+        CertificateCollector.plan(&world, &key, Now { monotonic: Duration::ZERO, wall })
+    }
+
+    #[test]
+    fn requests_go_an_hour_after_the_last_word_or_a_day_without_one() {
+        let said = |at: &str| json!([{"type": "Approved", "status": "True", "lastUpdateTime": at}]);
+        for (conditions, left_hours) in
+            [(json!([]), 14), (said("2026-11-21T10:00:00Z"), 1), (said("2026-11-21T09:00:00Z"), 0)]
+        {
+            let plan = plan(&conditions);
+            let left = Duration::from_secs(left_hours * 3600);
+            assert_eq!(plan.wake_after, Some(left).filter(|left| !left.is_zero()), "{conditions}");
+            assert_eq!(plan.steps.len(), usize::from(left.is_zero()), "{conditions}");
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Endpoints, for those who do not read slices: the two forms of what stands behind a Service follow each other.
+//!
+//! ```text
+//!   Service with a selector      pods ──► EndpointSlices ──► Endpoints       [`EndpointsController`]
+//!   Service without a selector   a user's Endpoints ──► EndpointSlices       [`MirrorController`]
+//! ```
+//!
+//! Nodes and names go by slices alone, so nothing waits for an Endpoints. What is wanted is read from the slices: they change less
+//! often than pods do.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use podium_types::k8s::api::core::v1::{
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service,
+};
+use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointSlice};
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use podium_types::{Now, ObjectKey, Step};
+
+use crate::controller::Controller;
+use crate::endpoint_slice::packing::{self, HEADLESS, MOST};
+use crate::endpoint_slice::{families, service_key, service_of};
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::selector::Labels;
+use crate::world::{Change, World};
+
+mod mirror;
+
+pub use mirror::MirrorController;
+
+const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
+const US: &str = "endpoint-controller";
+/// What an Endpoints says that does not name all addresses.
+const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+const TRUNCATED: &str = "truncated";
+/// The most addresses of an Endpoints, which is written whole for each that changes.
+const MOST_ADDRESSES: usize = 1000;
+/// How long one that has more addresses than a slice may stay unwritten: a rollout of a thousand pods writes it once a second.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct EndpointsController;
+
+impl Controller for EndpointsController {
+    fn name(&self) -> &'static str {
+        "endpoint-controller"
+    }
+
+    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+        let ObjectKey { resource, namespace, name } = &*change.key;
+        if [Service::RESOURCE, Endpoints::RESOURCE].contains(resource) {
+            return vec![service_key(namespace, name)];
+        }
+        if *resource == EndpointSlice::RESOURCE {
+            let names = change.sides().filter_map(service_of);
+            return names.map(|name| service_key(namespace, name)).collect();
+        }
+        Vec::new()
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        let own = ObjectKey::new(Endpoints::RESOURCE, key.namespace.clone(), key.name.clone());
+        let present = world.object(&own);
+        let Some(object) = world.object(key) else {
+            let is_ours =
+                |it: &&Object| it.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US);
+            let left = present.filter(is_ours).filter(|it| !it.terminating());
+            return Plan::of(left.map(packing::delete).into_iter().collect());
+        };
+        match world.get::<Service>(key) {
+            Some(service) if selects_pods(service) && !object.terminating() => {
+                follow(world, object, service, world.get::<Endpoints>(&own))
+            }
+            _ => Plan::nothing(),
+        }
+    }
+}
+
+/// Whether it is controllers who say what stands behind a Service.
+fn selects_pods(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| {
+        let selector = spec.selector.as_ref();
+        selector.is_some_and(|it| !it.is_empty()) && spec.type_.as_deref() != Some("ExternalName")
+    })
+}
+
+/// Makes the Endpoints of a Service say what its slices do.
+fn follow(
+    world: &World,
+    object: &Object,
+    service: &Service,
+    present: Option<&std::sync::Arc<Endpoints>>,
+) -> Plan {
+    let mut subsets = subsets(world, object, service);
+    let is_cut = cut(&mut subsets);
+    let labels = labels(service);
+    let mut wanted = match present {
+        Some(present) => Endpoints::clone(present),
+        None => Endpoints {
+            metadata: ObjectMeta {
+                name: Some(object.key.name.clone()),
+                namespace: Some(object.key.namespace.clone()),
+                ..ObjectMeta::default()
+            },
+            subsets: None,
+        },
+    };
+    let addresses: usize = subsets.iter().map(count).sum();
+    wanted.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
+    wanted.metadata.labels = Some(labels);
+    let annotations = wanted.metadata.annotations.get_or_insert_default();
+    if is_cut {
+        annotations.insert(OVER_CAPACITY.to_owned(), TRUNCATED.to_owned());
+    } else {
+        annotations.remove(OVER_CAPACITY);
+    }
+    if annotations.is_empty() {
+        wanted.metadata.annotations = None;
+    }
+    if present.is_some_and(|present| **present == wanted) {
+        return Plan::nothing();
+    }
+    let Ok(value) = podium_types::to_value(&wanted) else { return Plan::nothing() };
+    if present.is_none() {
+        return Plan::of(vec![Step::Create { resource: Endpoints::RESOURCE, object: value }]);
+    }
+    let key = ObjectKey { resource: Endpoints::RESOURCE, ..(*object.key).clone() };
+    let mut plan = Plan::of(vec![Step::Update { key, subresource: None, object: value }]);
+    plan.may_wait = (addresses > MOST).then_some(PATIENCE);
+    plan
+}
+
+fn count(subset: &EndpointSubset) -> usize {
+    [&subset.addresses, &subset.not_ready_addresses].into_iter().flatten().map(Vec::len).sum()
+}
+
+/// The Service's own labels, and who made it.
+fn labels(service: &Service) -> Labels {
+    let mut labels = service.metadata.labels.clone().unwrap_or_default();
+    labels.remove(HEADLESS);
+    labels.insert(MANAGED_BY.to_owned(), US.to_owned());
+    if service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None") {
+        labels.insert(HEADLESS.to_owned(), String::new());
+    }
+    labels
+}
+
+/// Of each port: name, protocol and number.
+type Ports = Vec<(Option<String>, Option<String>, Option<i32>)>;
+
+/// Addresses that have the same ports.
+#[derive(Default)]
+struct Group {
+    ports: Vec<EndpointPort>,
+    ready: BTreeMap<(Option<IpAddr>, String), EndpointAddress>,
+    not_ready: BTreeMap<(Option<IpAddr>, String), EndpointAddress>,
+}
+
+/// What the slices of a Service say in the family of its first address.
+fn subsets(world: &World, object: &Object, service: &Service) -> Vec<EndpointSubset> {
+    let family = families(service).into_iter().next().unwrap_or_default();
+    let mut groups: BTreeMap<Ports, Group> = BTreeMap::new();
+    for slice in world.slices_of(&object.key.namespace, &object.key.name) {
+        let Some(view) = EndpointSlice::of(&slice.view) else { continue };
+        if !packing::is_of(slice, object, packing::US) || view.address_type != family {
+            continue;
+        }
+        let ports = view.ports.as_deref().unwrap_or_default();
+        let key = ports.iter().map(|it| (it.name.clone(), it.protocol.clone(), it.port)).collect();
+        let group = groups.entry(key).or_default();
+        group.ports = ports.iter().filter_map(port).collect();
+        for endpoint in view.endpoints.iter().flatten() {
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            let list = match (conditions.ready, conditions.terminating) {
+                (Some(false), Some(true)) => continue,
+                (Some(false), _) => &mut group.not_ready,
+                _ => &mut group.ready,
+            };
+            list.extend(
+                endpoint
+                    .addresses
+                    .iter()
+                    .map(|ip| ((ip.parse().ok(), ip.clone()), address(ip, endpoint))),
+            );
+        }
+    }
+    let list = |addresses: BTreeMap<_, EndpointAddress>| {
+        Some(addresses.into_values().collect::<Vec<_>>()).filter(|list| !list.is_empty())
+    };
+    let subset = |group: Group| EndpointSubset {
+        addresses: list(group.ready),
+        not_ready_addresses: list(group.not_ready),
+        ports: Some(group.ports).filter(|ports| !ports.is_empty()),
+    };
+    groups.into_values().map(subset).filter(|subset| count(subset) > 0).collect()
+}
+
+fn port(port: &podium_types::k8s::api::discovery::v1::EndpointPort) -> Option<EndpointPort> {
+    Some(EndpointPort {
+        app_protocol: port.app_protocol.clone(),
+        name: port.name.clone().filter(|name| !name.is_empty()),
+        port: port.port?,
+        protocol: port.protocol.clone(),
+    })
+}
+
+fn address(ip: &str, endpoint: &Endpoint) -> EndpointAddress {
+    EndpointAddress {
+        hostname: endpoint.hostname.clone(),
+        ip: ip.to_owned(),
+        node_name: endpoint.node_name.clone(),
+        target_ref: endpoint.target_ref.clone(),
+    }
+}
+
+/// Leaves as many addresses as one object may have, those first that are ready; whether any had to go.
+fn cut(subsets: &mut Vec<EndpointSubset>) -> bool {
+    let all: usize = subsets.iter().map(count).sum();
+    if all <= MOST_ADDRESSES {
+        return false;
+    }
+    let mut room = MOST_ADDRESSES;
+    let mut shorten = |list: &mut Option<Vec<EndpointAddress>>| {
+        let Some(addresses) = list else { return };
+        addresses.truncate(room);
+        room -= addresses.len();
+        if addresses.is_empty() {
+            *list = None;
+        }
+    };
+    subsets.iter_mut().for_each(|subset| shorten(&mut subset.addresses));
+    subsets.iter_mut().for_each(|subset| shorten(&mut subset.not_ready_addresses));
+    subsets.retain(|subset| count(subset) > 0);
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn those_that_are_ready_stay_when_there_are_too_many() {
+        let some = |count: usize| Some(vec![EndpointAddress::default(); count]);
+        let subset = |ready, not_ready| EndpointSubset {
+            addresses: some(ready).filter(|it| !it.is_empty()),
+            not_ready_addresses: some(not_ready).filter(|it| !it.is_empty()),
+            ports: None,
+        };
+        let mut few = vec![subset(600, 400)];
+        assert!(!cut(&mut few));
+        let mut many = vec![subset(600, 400), subset(300, 300), subset(0, 5)];
+        assert!(cut(&mut many));
+        assert_eq!(many, [subset(600, 100), subset(300, 0)]);
+    }
+}

@@ -1,0 +1,227 @@
+//! Slices of what users write as Endpoints, for Services without a selector.
+//!
+//! Left alone are Endpoints that say so (`endpointslice.kubernetes.io/skip-mirror`), and those that are no endpoints at all but a lock.
+//! Slices that nobody wants any more go; when the Endpoints itself goes, the collector takes them. An Endpoints goes with its Service:
+//! that there was one is seen by the slices that are still there.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use podium_types::k8s::api::core::v1::{EndpointAddress, Endpoints, Service};
+use podium_types::k8s::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
+};
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use podium_types::{Now, ObjectKey, Step};
+
+use super::selects_pods;
+use crate::controller::Controller;
+use crate::endpoint_slice::packing::{self, MANAGED_BY};
+use crate::endpoint_slice::{Shape, ShapeKey, service_of, shape_key};
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::selector::Labels;
+use crate::world::{Change, SERVICE_NAME, World};
+
+const US: &str = "endpointslicemirroring-controller.k8s.io";
+const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// Who leads, as it was once written into an Endpoints.
+const LOCK: &str = "control-plane.alpha.kubernetes.io/leader";
+/// What says how the Endpoints came about, and not what it is.
+const HISTORY: [&str; 2] = [
+    "endpoints.kubernetes.io/last-change-trigger-time",
+    "kubectl.kubernetes.io/last-applied-configuration",
+];
+/// The most endpoints of a slice that the API takes.
+const MOST: usize = 1000;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MirrorController;
+
+impl Controller for MirrorController {
+    fn name(&self) -> &'static str {
+        "endpointslicemirroring-controller"
+    }
+
+    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+        let ObjectKey { resource, namespace, name } = &*change.key;
+        let key = |name: &str| ObjectKey::new(Endpoints::RESOURCE, namespace, name);
+        let is_free = |service: &&std::sync::Arc<Service>| !selects_pods(service);
+        if *resource == Endpoints::RESOURCE
+            || (*resource == Service::RESOURCE && change.sides_of().any(|it| is_free(&it)))
+        {
+            return vec![key(name)];
+        }
+        if *resource == EndpointSlice::RESOURCE {
+            return change
+                .sides()
+                .filter(|it| is_mirror(it))
+                .filter_map(service_of)
+                .map(key)
+                .collect();
+        }
+        Vec::new()
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        let slices = world.slices_of(&key.namespace, &key.name).filter(|slice| is_mirror(slice));
+        let slices: Vec<&Object> = slices.filter(|slice| !slice.terminating()).collect();
+        // Of an Endpoints that was deleted without its dependents.
+        let abandoned = slices.iter().filter(|slice| slice.metadata.owners.is_empty());
+        let mut steps: Vec<Step> = abandoned.map(|slice| packing::delete(slice)).collect();
+        if let (Some(object), Some(endpoints)) = (world.object(key), world.get::<Endpoints>(key))
+            && !object.terminating()
+        {
+            let own = slices.into_iter().filter(|slice| packing::is_of(slice, object, US));
+            let own: Vec<&Object> = own.collect();
+            if world.named::<Service>(&key.namespace, &key.name).is_none() && !own.is_empty() {
+                steps.push(packing::delete(object));
+            } else {
+                let is_wanted = is_wanted(world, key, endpoints);
+                let wanted = if is_wanted { wanted(endpoints) } else { Vec::new() };
+                steps.extend(reconcile(world, (object, endpoints), own.into_iter(), wanted));
+            }
+        }
+        Plan::of(steps)
+    }
+}
+
+fn is_mirror(slice: &Object) -> bool {
+    slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US)
+}
+
+/// Whether an Endpoints is what stands behind a Service.
+fn is_wanted(world: &World, key: &ObjectKey, endpoints: &Endpoints) -> bool {
+    let metadata = &endpoints.metadata;
+    let skips = metadata.labels.as_ref().and_then(|labels| labels.get(SKIP));
+    let is_lock = metadata.annotations.as_ref().is_some_and(|it| it.contains_key(LOCK));
+    let service = world.named::<Service>(&key.namespace, &key.name);
+    service.is_some_and(|service| !selects_pods(service))
+        && skips.is_none_or(|skips| skips != "true")
+        && !is_lock
+}
+
+/// The contents of the slices that say what an Endpoints says: addresses of one family with the same ports are in one.
+fn wanted(endpoints: &Endpoints) -> Vec<(Shape, Vec<Endpoint>)> {
+    let mut shapes: BTreeMap<ShapeKey, (Shape, BTreeMap<String, Endpoint>)> = BTreeMap::new();
+    for subset in endpoints.subsets.iter().flatten() {
+        let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
+        let ready = subset.addresses.iter().flatten().map(|address| (address, true));
+        let others = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
+        for (address, ready) in ready.chain(others) {
+            let family = if address.ip.contains(':') { "IPv6" } else { "IPv4" };
+            let shape = (family.to_owned(), ports.clone());
+            let entry = shapes.entry(shape_key(&shape));
+            let (_, endpoints) = match entry {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert((shape, BTreeMap::new())),
+            };
+            endpoints.entry(address.ip.clone()).or_insert_with(|| endpoint(address, ready));
+        }
+    }
+    let mut wanted = Vec::new();
+    for (shape, endpoints) in shapes.into_values() {
+        let endpoints: Vec<Endpoint> = endpoints.into_values().collect();
+        wanted.extend(endpoints.chunks(MOST).map(|some| (shape.clone(), some.to_vec())));
+    }
+    wanted
+}
+
+fn port(port: &podium_types::k8s::api::core::v1::EndpointPort) -> EndpointPort {
+    EndpointPort {
+        app_protocol: port.app_protocol.clone(),
+        name: Some(port.name.clone().unwrap_or_default()),
+        port: Some(port.port),
+        protocol: Some(port.protocol.clone().unwrap_or_else(|| "TCP".to_owned())),
+    }
+}
+
+fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
+    Endpoint {
+        addresses: vec![address.ip.clone()],
+        conditions: Some(EndpointConditions {
+            ready: Some(ready),
+            ..EndpointConditions::default()
+        }),
+        hostname: address.hostname.clone().filter(|hostname| !hostname.is_empty()),
+        node_name: address.node_name.clone(),
+        target_ref: address.target_ref.clone(),
+        ..Endpoint::default()
+    }
+}
+
+/// The steps from the slices that there are to those that are wanted.
+fn reconcile<'a>(
+    world: &World,
+    (object, endpoints): (&Object, &Endpoints),
+    present: impl Iterator<Item = &'a Object>,
+    wanted: Vec<(Shape, Vec<Endpoint>)>,
+) -> Vec<Step> {
+    let mut left: BTreeMap<ShapeKey, Vec<(&Object, &EndpointSlice)>> = BTreeMap::new();
+    for slice in present {
+        let Some(view) = EndpointSlice::of(&slice.view) else { continue };
+        let shape = (view.address_type.clone(), view.ports.clone().unwrap_or_default());
+        left.entry(shape_key(&shape)).or_default().push((slice, view));
+    }
+    let (mut steps, mut made) = (Vec::new(), 0);
+    for (shape, list) in wanted {
+        let reused = left.get_mut(&shape_key(&shape)).and_then(Vec::pop);
+        let mut slice = match reused {
+            Some((_, view)) => view.clone(),
+            None => fresh(object, packing::new_name(world, object, &mut made), &shape),
+        };
+        slice.endpoints = Some(list);
+        slice.metadata.labels = Some(labels(endpoints));
+        slice.metadata.annotations = annotations(endpoints);
+        if reused.is_some_and(|(_, view)| *view == slice) {
+            continue;
+        }
+        let Ok(value) = podium_types::to_value(&slice) else { continue };
+        steps.push(match reused {
+            Some((present, _)) => {
+                Step::Update { key: (*present.key).clone(), subresource: None, object: value }
+            }
+            None => Step::Create { resource: EndpointSlice::RESOURCE, object: value },
+        });
+    }
+    steps.extend(left.into_values().flatten().map(|(slice, _)| packing::delete(slice)));
+    steps
+}
+
+fn fresh(owner: &Object, name: String, (family, ports): &Shape) -> EndpointSlice {
+    let metadata = ObjectMeta {
+        name: Some(name),
+        namespace: Some(owner.key.namespace.clone()),
+        generate_name: Some(format!("{}-", owner.key.name)),
+        owner_references: Some(vec![OwnerReference {
+            api_version: "v1".to_owned(),
+            kind: "Endpoints".to_owned(),
+            name: owner.key.name.clone(),
+            uid: owner.uid().to_owned(),
+            controller: Some(true),
+            block_owner_deletion: Some(true),
+        }]),
+        ..ObjectMeta::default()
+    };
+    EndpointSlice {
+        metadata,
+        address_type: family.clone(),
+        ports: Some(ports.clone()),
+        endpoints: None,
+    }
+}
+
+/// Those of the Endpoints, and whose slice it is.
+fn labels(endpoints: &Endpoints) -> Labels {
+    let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
+    labels.insert(SERVICE_NAME.to_owned(), endpoints.metadata.name.clone().unwrap_or_default());
+    labels.insert(MANAGED_BY.to_owned(), US.to_owned());
+    labels
+}
+
+fn annotations(endpoints: &Endpoints) -> Option<BTreeMap<String, String>> {
+    let mut annotations = endpoints.metadata.annotations.clone()?;
+    annotations.retain(|name, _| !HISTORY.contains(&name.as_str()));
+    Some(annotations).filter(|annotations| !annotations.is_empty())
+}

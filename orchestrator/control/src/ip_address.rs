@@ -1,0 +1,90 @@
+//! IPAddresses: each cluster address of a Service has one.
+//!
+//! The API writes them together, so there is nothing to do here, unless somebody deletes an IPAddress, or a server of an earlier
+//! version, which knows none, has made or deleted a Service.
+
+use std::net::Ipv4Addr;
+
+use podium_types::k8s::api::core::v1::Service;
+use podium_types::k8s::api::networking::v1::IPAddress;
+use podium_types::kinds::networking::ip_address::{ALLOCATOR, MANAGED_BY, of_service};
+use podium_types::{Now, ObjectKey, Step};
+
+use crate::controller::Controller;
+use crate::endpoint_slice::packing;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::world::{Change, World};
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AddressController;
+
+impl Controller for AddressController {
+    fn name(&self) -> &'static str {
+        "service-ip-address-controller"
+    }
+
+    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+        if change.key.resource == Service::RESOURCE {
+            let of = |service: Option<&std::sync::Arc<Service>>| {
+                service.map(|service| addresses(service)).unwrap_or_default()
+            };
+            let (before, after) = (of(change.before()), of(change.after()));
+            if before == after {
+                return Vec::new();
+            }
+            let gone = before.iter().filter(|address| !after.contains(address)).map(key_of);
+            return gone.chain([(*change.key).clone()]).collect();
+        }
+        if change.key.resource == IPAddress::RESOURCE {
+            let services = change.sides_of().filter_map(|it| service_of(it));
+            return services.chain([(*change.key).clone()]).collect();
+        }
+        Vec::new()
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        if key.resource == Service::RESOURCE {
+            let Some(service) = world.get::<Service>(key) else { return Plan::nothing() };
+            let addresses = addresses(service).into_iter();
+            let missing = addresses.filter(|address| world.object(&key_of(address)).is_none());
+            let create = |address: Ipv4Addr| Step::Create {
+                resource: IPAddress::RESOURCE,
+                object: of_service(&address.to_string(), &key.namespace, &key.name),
+            };
+            return Plan::of(missing.map(create).collect());
+        }
+        let (Some(object), Some(view)) = (world.object(key), world.get::<IPAddress>(key)) else {
+            return Plan::nothing();
+        };
+        let is_ours = object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == ALLOCATOR);
+        let service = service_of(view).and_then(|key| world.get::<Service>(&key));
+        let is_used = service.is_some_and(|service| {
+            addresses(service).iter().any(|address| address.to_string() == key.name)
+        });
+        if !is_ours || is_used || object.terminating() {
+            return Plan::nothing();
+        }
+        Plan::of(vec![packing::delete(object)])
+    }
+}
+
+fn key_of(address: &Ipv4Addr) -> ObjectKey {
+    ObjectKey::new(IPAddress::RESOURCE, "", address.to_string())
+}
+
+/// The Service that an IPAddress names.
+fn service_of(address: &IPAddress) -> Option<ObjectKey> {
+    let parent = &address.spec.parent_ref;
+    let is_service =
+        parent.resource == "services" && parent.group.as_deref().unwrap_or_default().is_empty();
+    let namespace = parent.namespace.clone().unwrap_or_default();
+    is_service.then(|| ObjectKey::new(Service::RESOURCE, namespace, parent.name.clone()))
+}
+
+/// The addresses that a Service has for itself.
+pub(crate) fn addresses(service: &Service) -> Vec<Ipv4Addr> {
+    let addresses = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
+    addresses.filter_map(|address| address.parse().ok()).collect()
+}

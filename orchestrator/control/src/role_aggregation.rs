@@ -1,0 +1,60 @@
+//! ClusterRoles that have the rules of others: whoever adds a kind to the cluster adds a role for it, and by its labels `view`, `edit` and
+//! `admin` have the rules, too.
+//!
+//! A role that is made of others may itself be a part of one. Each change shows the next role, until nothing changes.
+
+use podium_types::k8s::api::rbac::v1::ClusterRole;
+use podium_types::kinds::rbac::cluster_role::gather;
+use podium_types::{Now, ObjectKey, Step};
+use serde_json::json;
+
+use crate::controller::Controller;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::world::{Change, World};
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RoleAggregation;
+
+impl Controller for RoleAggregation {
+    fn name(&self) -> &'static str {
+        "clusterrole-aggregation-controller"
+    }
+
+    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+        if change.key.resource != ClusterRole::RESOURCE {
+            return Vec::new();
+        }
+        // There are few, and roles change seldom.
+        let gathers = |role: &ClusterRole| role.aggregation_rule.is_some();
+        let all = world.all::<ClusterRole>().filter(|(_, role)| gathers(role));
+        all.map(|(key, _)| (**key).clone()).collect()
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        let (Some(object), Some(role)) = (world.object(key), world.get::<ClusterRole>(key)) else {
+            return Plan::nothing();
+        };
+        let roles: Vec<&ClusterRole> =
+            world.all::<ClusterRole>().map(|(_, role)| &**role).collect();
+        let present = role.rules.as_deref().unwrap_or_default();
+        match gather(role, roles.into_iter()) {
+            Some(rules) if rules != present && !object.terminating() => {
+                Plan::of(vec![write(object, &json!(rules))])
+            }
+            _ => Plan::nothing(),
+        }
+    }
+}
+
+fn write(role: &Object, rules: &serde_json::Value) -> Step {
+    Step::Patch {
+        key: (*role.key).clone(),
+        subresource: None,
+        patch: json!({
+            "metadata": {"uid": role.uid(), "resourceVersion": role.revision.to_string()},
+            "rules": rules,
+        }),
+    }
+}

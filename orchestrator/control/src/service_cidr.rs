@@ -1,0 +1,131 @@
+//! ServiceCIDRs: whether a range gives addresses, and when one that is deleted may go.
+//!
+//! ```text
+//!   Ready ── delete ──► Terminating: gives no address any more ── the last address is given back ──► finalizer removed ──► gone
+//! ```
+//!
+//! An address that another range holds, too, keeps nobody. Whoever takes an address rests on the range as it was before its deletion,
+//! so all that ever will have one of it are known when the deletion is.
+
+use podium_types::cidr::Cidr;
+use podium_types::k8s::api::core::v1::Service;
+use podium_types::k8s::api::networking::v1::ServiceCIDR;
+use podium_types::kinds::networking::service_cidr::FINALIZER;
+use podium_types::{Now, ObjectKey, Step};
+use serde_json::{Value, json};
+
+use crate::collector::remove_finalizer;
+use crate::controller::Controller;
+use crate::ip_address::addresses;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::world::{Change, World};
+
+const READY: &str = "Ready";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RangeController;
+
+impl Controller for RangeController {
+    fn name(&self) -> &'static str {
+        "service-cidr-controller"
+    }
+
+    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+        let is_range = change.key.resource == ServiceCIDR::RESOURCE;
+        let frees = change.before::<Service>().is_some_and(|before| {
+            change.after::<Service>().is_none_or(|after| addresses(before) != addresses(after))
+        });
+        if !is_range && !frees {
+            return Vec::new();
+        }
+        let waiting = all(world).filter(|(object, _)| object.terminating());
+        let mut keys: Vec<ObjectKey> = waiting.map(|(object, _)| (*object.key).clone()).collect();
+        if is_range && !keys.contains(&change.key) {
+            keys.push((*change.key).clone());
+        }
+        keys
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+        let (Some(object), Some(range)) = (world.object(key), world.get::<ServiceCIDR>(key)) else {
+            return Plan::nothing();
+        };
+        if !object.terminating() {
+            let told = ("True", "Ready", "Services get addresses of this range");
+            return Plan::of(tell(object, range, told, now).into_iter().collect());
+        }
+        if !object.metadata.has_finalizer(FINALIZER) {
+            return Plan::nothing();
+        }
+        match user(world, object, range) {
+            None => Plan::of(vec![remove_finalizer(object, FINALIZER)]),
+            Some(service) => {
+                let why = format!(
+                    "Service {}/{} still has an address of this range",
+                    service.namespace, service.name
+                );
+                let told = ("False", "Terminating", why.as_str());
+                Plan::of(tell(object, range, told, now).into_iter().collect())
+            }
+        }
+    }
+}
+
+fn all(world: &World) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
+    let ranges = world.in_namespace::<ServiceCIDR>("");
+    ranges.filter_map(|object| Some((object, &**ServiceCIDR::of(&object.view)?)))
+}
+
+fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
+    let texts = range.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
+    texts.filter_map(|text| text.parse().ok())
+}
+
+/// A Service whose address is in this range, and in no other that stays.
+fn user<'a>(world: &'a World, object: &Object, range: &ServiceCIDR) -> Option<&'a ObjectKey> {
+    let own: Vec<Cidr> = cidrs(range).collect();
+    let others = all(world).filter(|(other, _)| other.key != object.key && !other.terminating());
+    let others: Vec<Cidr> = others.flat_map(|(_, other)| cidrs(other)).collect();
+    let gives = |ranges: &[Cidr], address| ranges.iter().any(|range| range.gives(address));
+    let needs = |service: &Service| {
+        addresses(service).into_iter().any(|it| gives(&own, it) && !gives(&others, it))
+    };
+    world.all::<Service>().find(|(_, service)| needs(service)).map(|(key, _)| &**key)
+}
+
+/// Says in the condition `Ready` how it is, if it does not say so yet.
+fn tell(
+    object: &Object,
+    range: &ServiceCIDR,
+    (status, reason, message): (&str, &str, &str),
+    now: Now,
+) -> Option<Step> {
+    let conditions = range.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let (own, others): (Vec<_>, Vec<_>) = conditions.partition(|it| it.type_ == READY);
+    let is_told = |it: &&&podium_types::k8s::apimachinery::pkg::apis::meta::v1::Condition| {
+        (it.status.as_str(), it.reason.as_str(), it.message.as_str()) == (status, reason, message)
+    };
+    if own.iter().any(|it| is_told(&it)) {
+        return None;
+    }
+    let since = own
+        .iter()
+        .find(|it| it.status == status)
+        .and_then(|it| Some(podium_types::to_value(*it).ok()?["lastTransitionTime"].clone()));
+    let ready = json!({
+        "type": READY, "status": status, "reason": reason, "message": message,
+        "lastTransitionTime": since.unwrap_or_else(|| json!(now.time())),
+    });
+    let others = others.into_iter().filter_map(|it| podium_types::to_value(it).ok());
+    let conditions: Vec<Value> = others.chain([ready]).collect();
+    Some(Step::Patch {
+        key: (*object.key).clone(),
+        subresource: Some("status"),
+        patch: json!({
+            "metadata": {"uid": object.uid(), "resourceVersion": object.revision.to_string()},
+            "status": {"conditions": conditions},
+        }),
+    })
+}

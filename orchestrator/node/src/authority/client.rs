@@ -1,0 +1,132 @@
+//! Certificates by which people and programs are clients of the API, for requests that somebody has approved.
+//!
+//! The subject is taken over as it was asked for: whoever approves a request has read it, and groups may be named any number of times.
+//! The library that makes the other certificates knows one value for each name, so these are written here (RFC 5280, 4.1).
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_api::auth::certificate_request::CertificateRequest;
+use rcgen::SigningKey as _;
+use time::OffsetDateTime;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+use yasna::models::{GeneralizedTime, ObjectIdentifier, UTCTime};
+use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
+
+use super::{Authority, beginning};
+
+/// The longest life of such a certificate. Nothing but time ends it.
+pub(crate) const CLIENT_LIFE: time::Duration = time::Duration::days(365);
+
+const ECDSA_WITH_SHA256: [u64; 7] = [1, 2, 840, 10045, 4, 3, 2];
+const KEY_USAGE: [u64; 4] = [2, 5, 29, 15];
+const ALTERNATIVE_NAMES: [u64; 4] = [2, 5, 29, 17];
+const BASIC_CONSTRAINTS: [u64; 4] = [2, 5, 29, 19];
+const EXTENDED_KEY_USAGE: [u64; 4] = [2, 5, 29, 37];
+const CLIENT_AUTH: [u64; 9] = [1, 3, 6, 1, 5, 5, 7, 3, 2];
+/// From this year on, dates have four digits.
+const CENTURY: i32 = 2050;
+
+/// What is to be signed.
+pub(crate) struct ClientWish {
+    pub(crate) request: CertificateRequest,
+    /// Whether the key also encrypts other keys, as RSA keys of old clients do.
+    pub(crate) enciphers_keys: bool,
+    pub(crate) until: OffsetDateTime,
+}
+
+impl Authority {
+    /// A client's certificate, in PEM.
+    pub(crate) fn sign_client(&self, wish: &ClientWish) -> anyhow::Result<String> {
+        let der = self.der()?;
+        let read = X509Certificate::from_der(&der).ok();
+        let (_, authority) = read.context("the cluster authority's certificate")?;
+        let mut serial = [0; 16];
+        getrandom::fill(&mut serial)?;
+        // A positive number without zeros before it.
+        serial[0] = (serial[0] & 0x7f) | 0x40;
+        let before = beginning()?;
+        let signed = construct_der(|writer| {
+            writer.write_sequence(|writer| {
+                writer.next().write_tagged(Tag::context(0), |writer| writer.write_u8(2));
+                writer.next().write_bigint_bytes(&serial, true);
+                algorithm(writer.next());
+                writer.next().write_der(authority.subject().as_raw());
+                writer.next().write_sequence(|writer| {
+                    date(writer.next(), before);
+                    date(writer.next(), wish.until);
+                });
+                writer.next().write_der(&wish.request.subject);
+                writer.next().write_der(&wish.request.key);
+                writer.next().write_tagged(Tag::context(3), |writer| {
+                    writer.write_sequence(|writer| extensions(writer, wish));
+                });
+            });
+        });
+        let signature = self.key.sign(&signed)?;
+        let certificate = construct_der(|writer| {
+            writer.write_sequence(|writer| {
+                writer.next().write_der(&signed);
+                algorithm(writer.next());
+                writer.next().write_bitvec_bytes(&signature, signature.len() * 8);
+            });
+        });
+        Ok(pem(&certificate))
+    }
+}
+
+fn algorithm(writer: DERWriter<'_>) {
+    writer.write_sequence(|writer| {
+        writer.next().write_oid(&ObjectIdentifier::from_slice(&ECDSA_WITH_SHA256));
+    });
+}
+
+fn date(writer: DERWriter<'_>, date: OffsetDateTime) {
+    // Certificates know no parts of seconds.
+    let date = date.replace_nanosecond(0).unwrap_or(date);
+    if date.year() < CENTURY {
+        writer.write_utctime(&UTCTime::from_datetime(date));
+    } else {
+        writer.write_generalized_time(&GeneralizedTime::from_datetime(date));
+    }
+}
+
+fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientWish) {
+    // Bits are counted from the left: 0 signs, 2 enciphers keys; none is written behind the last that is set.
+    let (usage, bits) = if wish.enciphers_keys { (0b1010_0000, 3) } else { (0b1000_0000, 1) };
+    let usage = construct_der(|writer| writer.write_bitvec_bytes(&[usage], bits));
+    extension(writer.next(), &KEY_USAGE, true, &usage);
+    let purpose = construct_der(|writer| {
+        writer.write_sequence(|writer| {
+            writer.next().write_oid(&ObjectIdentifier::from_slice(&CLIENT_AUTH));
+        });
+    });
+    extension(writer.next(), &EXTENDED_KEY_USAGE, false, &purpose);
+    // It is no authority: that is the default, so nothing is said.
+    let constraints = construct_der(|writer| writer.write_sequence(|_| {}));
+    extension(writer.next(), &BASIC_CONSTRAINTS, true, &constraints);
+    if let Some(names) = &wish.request.alternative_names {
+        extension(writer.next(), &ALTERNATIVE_NAMES, false, names);
+    }
+}
+
+fn extension(writer: DERWriter<'_>, name: &[u64], is_critical: bool, value: &[u8]) {
+    writer.write_sequence(|writer| {
+        writer.next().write_oid(&ObjectIdentifier::from_slice(name));
+        if is_critical {
+            writer.next().write_bool(true);
+        }
+        writer.next().write_bytes(value);
+    });
+}
+
+/// RFC 7468: lines of 64 characters.
+fn pem(der: &[u8]) -> String {
+    let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
+    for line in STANDARD.encode(der).as_bytes().chunks(64) {
+        text.extend(line.iter().copied().map(char::from));
+        text.push('\n');
+    }
+    text.push_str("-----END CERTIFICATE-----\n");
+    text
+}

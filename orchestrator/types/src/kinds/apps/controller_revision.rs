@@ -1,0 +1,57 @@
+//! ControllerRevision: what a workload once was, so that it can be that again. Its data never changes.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::GroupResource;
+use crate::object;
+use crate::resource::{Definition, Rules};
+use crate::table::{AGE, Column, NAME, NONE, name, number, since_creation, string};
+use crate::validation::{Path, Report};
+
+/// `controllerrevisions.apps`
+pub const RESOURCE: GroupResource = GroupResource::new("apps", "controllerrevisions");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition::new(RESOURCE, "ControllerRevision", ControllerRevision)
+}
+
+struct ControllerRevision;
+
+impl Rules for ControllerRevision {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let root = Path::Root;
+        report.not_negative(&root.child("revision"), &object["revision"]);
+        let data = root.child("data");
+        match (&object["data"], old) {
+            (now, Some(old)) => report.immutable(&data, now, &old["data"]),
+            (Value::Object(_), None) => {}
+            (Value::Null, None) => report.required(&data, "data is mandatory"),
+            (_, None) => report.required(&data, "data must be a valid JSON object"),
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Controller", "The workload that the revision is of."),
+            string("Revision", "Its number; the highest is the newest."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let revision = number(object, &["revision"]);
+        vec![name(object), Value::from(controller(object)), revision, since_creation(object, now)]
+    }
+}
+
+/// `statefulset.apps/web`
+fn controller(object: &Value) -> String {
+    let Some(owner) = object::controller_of(object) else { return NONE.to_owned() };
+    let kind = owner.kind.to_lowercase();
+    match owner.api_version.split_once('/') {
+        Some((group, _)) => format!("{kind}.{group}/{}", owner.name),
+        None => format!("{kind}/{}", owner.name),
+    }
+}

@@ -1,0 +1,382 @@
+//! CertificateSigningRequest: somebody has a key and wants a certificate for it, which somebody else allows and a signer gives.
+//!
+//! ```text
+//!  made: the request, its signer, and who asks ──► approval: Approved or Denied ──► status: the certificate, or Failed
+//! ```
+//!
+//! Each part is written by others, and none of them can write another's. What a request says in DER is looked at by the API's
+//! admission; here is what can be told of the object.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::GroupResource;
+use crate::names::{SUBDOMAIN_BYTES, dns_label, path_segment};
+use crate::object::{at, child_mut, i64_at, list_at, map_of, metadata_mut, str_at};
+use crate::resource::{Action, Definition, Rules, Scope, Subresource, Verb};
+use crate::selector::Field;
+use crate::strategy::keep;
+use crate::table::{AGE, Column, NAME, NONE, age, condition, name, since_creation, string, text};
+use crate::validation::{Path, Report, items};
+
+/// `certificatesigningrequests.certificates.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("certificates.k8s.io", "certificatesigningrequests");
+
+/// The part by which a request is approved or denied.
+pub const APPROVAL: &str = "approval";
+/// The condition of a request that was allowed.
+pub const APPROVED: &str = "Approved";
+/// The condition of a request that was not.
+pub const DENIED: &str = "Denied";
+/// The condition of a request that its signer could not do.
+pub const FAILED: &str = "Failed";
+
+/// The shortest life that can be asked for.
+const SECONDS_MIN: i64 = 600;
+/// What keys can be for.
+const USAGES: [&str; 23] = [
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "data encipherment",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let approval =
+        Subresource { name: APPROVAL, kind: None, verbs: Verb::PART, action: Action::Part };
+    Definition {
+        scope: Scope::Cluster,
+        subresources: vec![approval, Subresource::status()],
+        ..Definition::new(RESOURCE, "CertificateSigningRequest", CertificateSigningRequest)
+            .short(&["csr"])
+            .selectable(vec![Field::path("spec.signerName")])
+    }
+}
+
+struct CertificateSigningRequest;
+
+impl Rules for CertificateSigningRequest {
+    /// Nobody makes a request that is approved already.
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({}));
+    }
+
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        keep(map_of(new), old, "spec");
+    }
+
+    fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
+        let said = list_at(new, &["status", "conditions"]).to_vec();
+        let conditions = if part == APPROVAL {
+            let mut whole = old.clone();
+            keep(metadata_mut(&mut whole), at(new, &["metadata"]), "annotations");
+            *new = whole;
+            said
+        } else {
+            of_signer(said, list_at(old, &["status", "conditions"]))
+        };
+        child_mut(map_of(new), "status").insert("conditions".to_owned(), conditions.into());
+    }
+
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        path_segment(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
+        usages(report, &path.child("usages"), items(spec, "usages"));
+        signer_name(report, &path.child("signerName"), str_at(spec, &["signerName"]));
+        if i64_at(spec, &["expirationSeconds"]).is_some_and(|seconds| seconds < SECONDS_MIN) {
+            let why = "may not specify a duration less than 600 seconds (10 minutes)";
+            report.invalid(
+                &path.child("expirationSeconds"),
+                spec["expirationSeconds"].clone(),
+                why,
+            );
+        }
+    }
+
+    fn validate_part(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        let status = Path::Root.child("status");
+        let path = status.child("conditions");
+        conditions(report, &path, list_at(object, &["status", "conditions"]));
+        for kind in [APPROVED, DENIED, FAILED] {
+            let count = |object| {
+                let all = list_at(object, &["status", "conditions"]).iter();
+                all.filter(|it| it["type"] == kind).count()
+            };
+            if count(object) < count(old) {
+                let why = format!("updates may not remove a condition of type {kind:?}");
+                report.forbidden(&path, &why);
+            }
+        }
+        let certificate = |object| str_at(object, &["status", "certificate"]).unwrap_or_default();
+        let (has, had) = (certificate(object), certificate(old));
+        if !had.is_empty() && has != had {
+            let why = "updates may not modify existing certificate content";
+            report.forbidden(&status.child("certificate"), why);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            AGE,
+            string("SignerName", "Who is to sign it."),
+            string("Requestor", "Who asks for it."),
+            string("RequestedDuration", "How long it is to count."),
+            string("Condition", "Whether it was approved, and whether there is a certificate."),
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let seconds = i64_at(object, &["spec", "expirationSeconds"]);
+        let seconds = seconds.and_then(|seconds| u64::try_from(seconds).ok());
+        let life = seconds.map(|seconds| age(Duration::from_secs(seconds)));
+        vec![
+            name(object),
+            since_creation(object, now),
+            text(object, &["spec", "signerName"], NONE),
+            text(object, &["spec", "username"], ""),
+            life.unwrap_or_else(|| NONE.to_owned()).into(),
+            state(object).into(),
+        ]
+    }
+}
+
+/// What becomes of the conditions by the word of a signer, who says nothing about the approval, or repeats it.
+fn of_signer(said: Vec<Value>, old: &[Value]) -> Vec<Value> {
+    let same =
+        |all: &[Value], it: &Value| all.iter().find(|one| one["type"] == it["type"]).cloned();
+    let is_verdict = |it: &Value| it["type"] == APPROVED || it["type"] == DENIED;
+    let unsaid = old.iter().filter(|it| is_verdict(it) && same(&said, it).is_none()).cloned();
+    let mut conditions: Vec<Value> = unsaid.collect();
+    for condition in said {
+        let verdict = is_verdict(&condition);
+        conditions.extend(if verdict { same(old, &condition) } else { Some(condition) });
+    }
+    conditions
+}
+
+/// `Approved,Issued`
+fn state(object: &Value) -> String {
+    let is = |kind: &str| condition(object, kind) == Some(true);
+    let verdict = match (is(DENIED), is(APPROVED)) {
+        (true, _) => DENIED,
+        (false, true) => APPROVED,
+        (false, false) => "Pending",
+    };
+    let failed = if is(FAILED) { ",Failed" } else { "" };
+    let certificate = str_at(object, &["status", "certificate"]).unwrap_or_default();
+    let issued = if certificate.is_empty() { "" } else { ",Issued" };
+    format!("{verdict}{failed}{issued}")
+}
+
+fn usages(report: &mut Report, path: &Path<'_>, usages: &[Value]) {
+    if usages.is_empty() {
+        report.required(path, "");
+    }
+    let mut seen = BTreeSet::new();
+    for (index, usage) in usages.iter().enumerate() {
+        report.one_of(&path.index(index), usage, &USAGES);
+        if !seen.insert(usage.as_str()) {
+            report.duplicate(&path.index(index), usage.clone());
+        }
+    }
+}
+
+/// `example.com/signer`
+fn signer_name(report: &mut Report, path: &Path<'_>, signer: Option<&str>) {
+    let signer = signer.unwrap_or_default();
+    if signer.is_empty() {
+        return report.required(path, "");
+    }
+    if signer == "kubernetes.io/legacy-unknown" {
+        return report.invalid(
+            path,
+            signer,
+            "the legacy signerName is not allowed via this API version",
+        );
+    }
+    let Some((domain, name)) = signer.split_once('/').filter(|(_, name)| !name.contains('/'))
+    else {
+        let form =
+            "must be a fully qualified domain and path of the form 'example.com/signer-name'";
+        return report.invalid(path, signer, form);
+    };
+    for part in [domain, name] {
+        if part.len() > SUBDOMAIN_BYTES {
+            report.too_long(path, &format!("may not be more than {SUBDOMAIN_BYTES} bytes"));
+        }
+        let wrong = |label: &str| {
+            let reason = dns_label(label).into_iter().next();
+            reason.map(|reason| format!("validating label {label:?}: {reason}"))
+        };
+        if let Some(reason) = part.split('.').find_map(wrong) {
+            report.invalid(path, part, &reason);
+        }
+    }
+    if !domain.contains('.') {
+        let why = "should be a domain with at least two segments separated by dots";
+        report.invalid(path, domain, why);
+    }
+}
+
+fn conditions(report: &mut Report, path: &Path<'_>, conditions: &[Value]) {
+    let mut seen = BTreeSet::new();
+    for (index, condition) in conditions.iter().enumerate() {
+        let path = path.index(index);
+        let kind = str_at(condition, &["type"]).unwrap_or_default();
+        let is_final = [APPROVED, DENIED, FAILED].contains(&kind);
+        if kind.is_empty() {
+            report.required(&path.child("type"), "");
+        }
+        match str_at(condition, &["status"]).unwrap_or_default() {
+            "" => report.required(&path.child("status"), ""),
+            _ if is_final => report.one_of(&path.child("status"), &condition["status"], &["True"]),
+            _ => {
+                let supported = ["False", "True", "Unknown"];
+                report.one_of(&path.child("status"), &condition["status"], &supported);
+            }
+        }
+        let other = if kind == APPROVED { DENIED } else { APPROVED };
+        if [APPROVED, DENIED].contains(&kind) && seen.contains(other) {
+            let why = "Approved and Denied conditions are mutually exclusive";
+            report.invalid(&path.child("type"), kind, why);
+        }
+        if !seen.insert(kind) {
+            report.duplicate(&path.child("type"), kind);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::resource::of;
+    use crate::{strategy, validation};
+
+    fn request(spec: &Value, status: &Value) -> Value {
+        json!({"metadata": {"name": "jane"}, "spec": spec, "status": status})
+    }
+
+    fn good() -> Value {
+        json!({"request": "AA==", "signerName": "example.com/sign.er", "usages": ["client auth"]})
+    }
+
+    fn approved() -> Value {
+        json!({"type": "Approved", "status": "True", "reason": "ByHand"})
+    }
+
+    /// What a write of a part makes of a stored request, and what speaks against it.
+    fn write(part: &str, old: &Value, status: &Value) -> (Value, Vec<String>) {
+        let definition = &of("CertificateSigningRequest").definition;
+        let mut new = request(&json!({"signerName": "another"}), status);
+        strategy::prepare_update(definition, &mut new, old, Some(part));
+        let causes = validation::update_part(definition, part, &new, old);
+        (new, causes.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn each_part_is_written_apart() {
+        let old = request(&good(), &json!({}));
+        let certificate = json!({"certificate": "AA==", "conditions": [approved()]});
+        let (approved_now, causes) = write(APPROVAL, &old, &certificate);
+        assert_eq!(causes, Vec::<String>::new());
+        let expected = request(&good(), &json!({"conditions": [approved()]}));
+        assert_eq!(approved_now, expected, "whoever approves gives no certificate");
+        let (signed, _) = write("status", &old, &certificate);
+        assert_eq!(signed["status"]["conditions"], json!([]), "whoever signs does not approve");
+        let (signed, _) = write("status", &approved_now, &json!({"certificate": "AA=="}));
+        assert_eq!(signed, request(&good(), &certificate));
+        assert_eq!(state(&signed), "Approved,Issued");
+    }
+
+    #[test]
+    fn what_was_decided_stays() {
+        let signed = json!({"certificate": "AA==", "conditions": [approved()]});
+        let old = request(&good(), &signed);
+        let denied = json!({"type": "Denied", "status": "True"});
+        for (part, status, cause) in [
+            (
+                APPROVAL,
+                json!({"conditions": []}),
+                r#"status.conditions: Forbidden: updates may not remove a condition of type "Approved""#,
+            ),
+            (
+                APPROVAL,
+                json!({"conditions": [approved(), denied]}),
+                r#"status.conditions[1].type: Invalid value: "Denied": Approved and Denied conditions are mutually exclusive"#,
+            ),
+            (
+                "status",
+                json!({"certificate": "BB=="}),
+                "status.certificate: Forbidden: updates may not modify existing certificate content",
+            ),
+        ] {
+            assert_eq!(write(part, &old, &status).1, [cause]);
+        }
+    }
+
+    #[test]
+    fn requests_that_nobody_could_sign_are_refused() {
+        for (field, value, cause) in [
+            ("usages", json!([]), "spec.usages: Required value"),
+            ("usages", json!(["any", "any"]), r#"spec.usages[1]: Duplicate value: "any""#),
+            ("signerName", json!(""), "spec.signerName: Required value"),
+            (
+                "signerName",
+                json!("me"),
+                "spec.signerName: Invalid value: \"me\": must be a fully qualified domain",
+            ),
+            (
+                "signerName",
+                json!("me/x"),
+                "spec.signerName: Invalid value: \"me\": should be a domain",
+            ),
+            (
+                "signerName",
+                json!("a.b/X"),
+                "spec.signerName: Invalid value: \"X\": validating label",
+            ),
+            (
+                "expirationSeconds",
+                json!(599),
+                "spec.expirationSeconds: Invalid value: 599: may not specify",
+            ),
+        ] {
+            let mut spec = good();
+            spec[field] = value;
+            let definition = &of("CertificateSigningRequest").definition;
+            let causes = validation::create(definition, &request(&spec, &json!({})));
+            let causes: Vec<String> = causes.iter().map(ToString::to_string).collect();
+            assert!(matches!(&causes[..], [one] if one.starts_with(cause)), "{causes:?}");
+        }
+    }
+}

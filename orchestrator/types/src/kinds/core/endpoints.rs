@@ -1,0 +1,133 @@
+//! Endpoints: the addresses behind a Service, all in one object. Slices have taken its place; this is for those who still read or
+//! write it. That of a Service with a selector follows its slices; what a user writes for one without becomes slices.
+
+use std::net::IpAddr;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::defaults::{each, text as text_or};
+use crate::object::{i64_at, list_at, map_of};
+use crate::resource::{Definition, Rules};
+use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names};
+
+/// `endpoints`
+pub const RESOURCE: GroupResource = GroupResource::new("", "endpoints");
+
+/// More than this many addresses are counted, not shown.
+const SHOWN: usize = 3;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition::new(RESOURCE, "Endpoints", Endpoints).short(&["ep"])
+}
+
+struct Endpoints;
+
+impl Rules for Endpoints {
+    fn set_defaults(&self, object: &mut Value) {
+        for subset in each(map_of(object), "subsets") {
+            each(subset, "ports").for_each(|port| text_or(port, "protocol", "TCP"));
+        }
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let root = Path::Root;
+        let list = root.child("subsets");
+        for (index, subset) in items(object, "subsets").iter().enumerate() {
+            let path = list.index(index);
+            let lists = ["addresses", "notReadyAddresses"];
+            if lists.iter().all(|field| items(subset, field).is_empty()) {
+                report.required(&path, "must specify `addresses` or `notReadyAddresses`");
+            }
+            for field in lists {
+                for (index, address) in items(subset, field).iter().enumerate() {
+                    one_address(report, &path.child(field).index(index), address);
+                }
+            }
+            let ports = items(subset, "ports");
+            for (index, port) in ports.iter().enumerate() {
+                one_port(report, &path.child("ports").index(index), port, ports.len() > 1);
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("Endpoints", "The addresses that are ready, with their ports."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        vec![name(object), Value::from(ready(object)), since_creation(object, now)]
+    }
+}
+
+fn one_address(report: &mut Report, path: &Path<'_>, address: &Value) {
+    let ip = text(address, "ip");
+    report.reasons(&path.child("ip"), ip, names::ip_address(ip));
+    if let Some(why) = ip.parse::<IpAddr>().ok().and_then(names::special_address) {
+        report.invalid(&path.child("ip"), ip, why);
+    }
+    for (field, reasons) in [
+        ("hostname", names::dns_label as fn(&str) -> Vec<String>),
+        ("nodeName", names::dns_subdomain),
+    ] {
+        let value = text(address, field);
+        if !value.is_empty() {
+            report.reasons(&path.child(field), value, reasons(value));
+        }
+    }
+}
+
+fn one_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: bool) {
+    let name = text(port, "name");
+    if !name.is_empty() {
+        report.reasons(&path.child("name"), name, names::dns_label(name));
+    } else if name_required {
+        report.required(&path.child("name"), "");
+    }
+    let number = i64_at(port, &["port"]).unwrap_or_default();
+    for reason in names::port_number(number) {
+        report.invalid(&path.child("port"), number, &reason);
+    }
+    report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
+}
+
+/// `10.0.0.1:80,10.0.0.2:80 + 7 more...`
+fn ready(object: &Value) -> String {
+    let mut all = Vec::new();
+    for subset in list_at(object, &["subsets"]) {
+        let addresses = items(subset, "addresses").iter().map(|address| text(address, "ip"));
+        let addresses: Vec<&str> = addresses.collect();
+        let ports = items(subset, "ports");
+        if ports.is_empty() {
+            all.extend(addresses.iter().map(|address| (*address).to_owned()));
+        }
+        for port in ports {
+            let port = i64_at(port, &["port"]).unwrap_or_default();
+            let print = |address: &&str| match address.contains(':') {
+                true => format!("[{address}]:{port}"),
+                false => format!("{address}:{port}"),
+            };
+            all.extend(addresses.iter().map(print));
+        }
+    }
+    let shown = all[..all.len().min(SHOWN)].join(",");
+    match all.len().saturating_sub(SHOWN) {
+        0 => or_none(&shown),
+        more => format!("{shown} + {more} more..."),
+    }
+}
+
+/// The Endpoints of the Service through which pods reach the API; its slice is made beside it.
+#[must_use]
+pub fn of_servers(name: &str, labels: Value, servers: &[IpAddr], port: u16) -> Value {
+    let mut labels = labels;
+    labels["endpointslice.kubernetes.io/skip-mirror"] = json!("true");
+    let addresses: Vec<Value> = servers.iter().map(|server| json!({"ip": server})).collect();
+    json!({
+        "apiVersion": "v1", "kind": "Endpoints",
+        "metadata": {"name": name, "namespace": "default", "labels": labels},
+        "subsets": [{"addresses": addresses, "ports": [{"name": "https", "port": port, "protocol": "TCP"}]}],
+    })
+}

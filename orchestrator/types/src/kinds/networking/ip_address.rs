@@ -1,0 +1,95 @@
+//! IPAddress: who has an address that only one may have. Its name is the address.
+//!
+//! Every cluster address of a Service has one, which comes and goes with it. One that a user makes keeps the address from Services.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::object::{at, str_at};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{Column, NAME, NONE, name, string};
+use crate::validation::{Path, Report, text};
+use crate::{GroupResource, names};
+
+/// `ipaddresses.networking.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ipaddresses");
+
+/// Who keeps an IPAddress true.
+pub const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
+/// The value of [`MANAGED_BY`] for those that come and go with their Services.
+pub const ALLOCATOR: &str = "ipallocator.k8s.io";
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        ..Definition::new(RESOURCE, "IPAddress", IpAddress).short(&["ip"])
+    }
+}
+
+/// The object that says that a Service has an IPv4 address.
+#[must_use]
+pub fn of_service(address: &str, namespace: &str, service: &str) -> Value {
+    json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
+        "metadata": {
+            "name": address,
+            "labels": {"ipaddress.kubernetes.io/ip-family": "IPv4", MANAGED_BY: ALLOCATOR},
+        },
+        "spec": {"parentRef": {"resource": "services", "namespace": namespace, "name": service}},
+    })
+}
+
+struct IpAddress;
+
+impl Rules for IpAddress {
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        names::ip_address(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let root = Path::Root;
+        let path = root.child("spec");
+        let path = path.child("parentRef");
+        let parent = at(object, &["spec", "parentRef"]);
+        if let Some(old) = old {
+            report.immutable(&path, parent, at(old, &["spec", "parentRef"]));
+            return;
+        }
+        if parent.is_null() {
+            report.required(&path, "");
+            return;
+        }
+        let group = text(parent, "group");
+        if !group.is_empty() {
+            report.reasons(&path.child("group"), group, names::dns_subdomain(group));
+        }
+        for (field, required) in [("resource", true), ("name", true), ("namespace", false)] {
+            let value = text(parent, field);
+            if value.is_empty() && required {
+                report.required(&path.child(field), "");
+            }
+            report.reasons(&path.child(field), value, names::path_segment(value));
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("ParentRef", "What has the address.")]
+    }
+
+    fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
+        vec![name(object), Value::from(parent(object).unwrap_or_else(|| NONE.to_owned()))]
+    }
+}
+
+/// `services/default/kubernetes`
+fn parent(object: &Value) -> Option<String> {
+    let part = |field| str_at(object, &["spec", "parentRef", field]).filter(|it| !it.is_empty());
+    let mut parent = part("resource")?.to_lowercase();
+    if let Some(group) = part("group") {
+        parent = format!("{parent}.{group}");
+    }
+    for part in [part("namespace"), part("name")].into_iter().flatten() {
+        parent = format!("{parent}/{part}");
+    }
+    Some(parent)
+}

@@ -1,0 +1,121 @@
+//! ClusterRole: what may be done in the whole cluster, or in any namespace where it is bound.
+//!
+//! One with an `aggregationRule` has the rules of others, which it chooses by their labels ([`gather`]). So whoever adds a kind can
+//! say who among `view`, `edit` and `admin` may do what with it.
+
+use jiff::Timestamp;
+use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as Selector;
+use serde_json::{Value, json};
+
+use super::role;
+use super::rule::{self, PolicyRule};
+use crate::GroupResource;
+use crate::names;
+use crate::resource::{Definition, Rules, Scope};
+use crate::selector::LabelSelector;
+use crate::table::Column;
+use crate::validation::{Path, Report, items, selector};
+
+/// `clusterroles.rbac.authorization.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "clusterroles");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        ..Definition::new(RESOURCE, "ClusterRole", ClusterRoleRules)
+    }
+}
+
+struct ClusterRoleRules;
+
+impl Rules for ClusterRoleRules {
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        names::path_segment(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        rule::validate(report, object, false);
+        let aggregation = &object["aggregationRule"];
+        if aggregation.is_null() {
+            return;
+        }
+        let path = Path::Root.child("aggregationRule");
+        let path = path.child("clusterRoleSelectors");
+        let selectors = items(aggregation, "clusterRoleSelectors");
+        if selectors.is_empty() {
+            let detail = "at least one clusterRoleSelector required if aggregationRule is non-nil";
+            report.required(&path, detail);
+        }
+        for (index, one) in selectors.iter().enumerate() {
+            selector::label_selector(report, &path.index(index), one);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        role::columns()
+    }
+
+    fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
+        role::cells(object)
+    }
+}
+
+/// The rules that a role has of others, each once: by its selectors, then by the names of `all`, which come in their order. `None`
+/// for a role that has its own.
+pub fn gather<'a>(
+    role: &ClusterRole,
+    all: impl Iterator<Item = &'a ClusterRole> + Clone,
+) -> Option<Vec<PolicyRule>> {
+    let selectors = role.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref();
+    let mut rules: Vec<PolicyRule> = Vec::new();
+    for selector in selectors.unwrap_or_default() {
+        let others = all.clone().filter(|other| other.metadata.name != role.metadata.name);
+        for rule in
+            others.filter(|other| chooses(selector, other)).flat_map(|other| &other.rules).flatten()
+        {
+            if !rules.contains(rule) {
+                rules.push(rule.clone());
+            }
+        }
+    }
+    Some(rules)
+}
+
+fn chooses(selector: &Selector, role: &ClusterRole) -> bool {
+    // One that cannot be read chooses nothing; validation has refused it.
+    let Ok(selector) = LabelSelector::from_object(&json!(selector)) else { return false };
+    let labels = role.metadata.labels.as_ref();
+    selector.matches_labels(|label| labels?.get(label).map(String::as_str))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn role(name: &str, label: &str, rules: &[&Value], aggregation: &Value) -> ClusterRole {
+        let role = json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
+            "metadata": {"name": name, "labels": {"to": label}},
+            "rules": rules, "aggregationRule": aggregation,
+        });
+        serde_json::from_value(role).expect("a role")
+    }
+
+    #[test]
+    fn an_aggregated_role_has_each_rule_of_others_once() {
+        let pods = json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]});
+        let jobs = json!({"verbs": ["get"], "apiGroups": ["batch"], "resources": ["jobs"]});
+        let all_paths = json!({"verbs": ["*"], "nonResourceURLs": ["*"]});
+        let chosen = json!({"clusterRoleSelectors": [{"matchLabels": {"to": "view"}}]});
+        let all = [
+            role("a", "view", &[&pods], &Value::Null),
+            role("b", "view", &[&pods, &jobs], &Value::Null),
+            role("c", "edit", &[&all_paths], &Value::Null),
+            role("view", "view", &[&all_paths], &chosen),
+        ];
+        let wanted: Vec<PolicyRule> = serde_json::from_value(json!([pods, jobs])).expect("rules");
+        assert_eq!(gather(&all[3], all.iter()), Some(wanted));
+        assert_eq!(gather(&all[0], all.iter()), None);
+    }
+}

@@ -1,0 +1,16 @@
+//! ClusterRoleBinding: who may do what a ClusterRole allows, in the whole cluster.
+
+use super::role_binding::Binding;
+use crate::GroupResource;
+use crate::resource::{Definition, Scope};
+
+/// `clusterrolebindings.rbac.authorization.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("rbac.authorization.k8s.io", "clusterrolebindings");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        ..Definition::new(RESOURCE, "ClusterRoleBinding", Binding { roles: &["ClusterRole"] })
+    }
+}

@@ -1,0 +1,143 @@
+//! RoleBinding: who may do what a role allows, in one namespace.
+
+use std::fmt::Write as _;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::GroupResource;
+use crate::defaults::{each, text as text_or};
+use crate::names;
+use crate::object::{child_mut, map_of};
+use crate::resource::{Definition, Rules};
+use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, items, text};
+
+/// `rolebindings.rbac.authorization.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "rolebindings");
+
+const GROUP: &str = "rbac.authorization.k8s.io";
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition::new(RESOURCE, "RoleBinding", Binding { roles: &["ClusterRole", "Role"] })
+}
+
+/// What the values of both kinds of bindings mean.
+pub(super) struct Binding {
+    /// The kinds of roles that can be bound.
+    pub(super) roles: &'static [&'static str],
+}
+
+impl Binding {
+    fn in_namespace(&self) -> bool {
+        self.roles.len() > 1
+    }
+}
+
+impl Rules for Binding {
+    fn set_defaults(&self, object: &mut Value) {
+        let object = map_of(object);
+        text_or(child_mut(object, "roleRef"), "apiGroup", GROUP);
+        for subject in each(object, "subjects") {
+            if subject.get("kind").is_some_and(|kind| kind == "User" || kind == "Group") {
+                text_or(subject, "apiGroup", GROUP);
+            }
+        }
+    }
+
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        names::path_segment(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, role) = (Path::Root.child("roleRef"), &object["roleRef"]);
+        if text(role, "apiGroup") != GROUP {
+            report.not_supported(&path.child("apiGroup"), &role["apiGroup"], &[GROUP]);
+        }
+        let kind = text(role, "kind");
+        if !self.roles.contains(&kind) {
+            report.not_supported(&path.child("kind"), &json!(kind), self.roles);
+        }
+        match text(role, "name") {
+            "" => report.required(&path.child("name"), ""),
+            name => report.reasons(&path.child("name"), name, names::path_segment(name)),
+        }
+        if old.is_some_and(|old| old["roleRef"] != *role) {
+            report.invalid(&path, role.clone(), "cannot change roleRef");
+        }
+        let subjects = Path::Root.child("subjects");
+        for (index, subject) in items(object, "subjects").iter().enumerate() {
+            self.subject(report, &subjects.index(index), subject);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Role", "What may be done."),
+            AGE,
+            string("Users", "Users who may.").wide(),
+            string("Groups", "Groups whose members may.").wide(),
+            string("ServiceAccounts", "ServiceAccounts that may.").wide(),
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let role = &object["roleRef"];
+        vec![
+            name(object),
+            json!(format!("{}/{}", text(role, "kind"), text(role, "name"))),
+            since_creation(object, now),
+            json!(subjects(object, "User")),
+            json!(subjects(object, "Group")),
+            json!(subjects(object, "ServiceAccount")),
+        ]
+    }
+}
+
+impl Binding {
+    fn subject(&self, report: &mut Report, path: &Path<'_>, subject: &Value) {
+        let (name, group) = (text(subject, "name"), text(subject, "apiGroup"));
+        if name.is_empty() {
+            report.required(&path.child("name"), "");
+        }
+        match text(subject, "kind") {
+            "ServiceAccount" => {
+                if !name.is_empty() {
+                    report.reasons(&path.child("name"), name, names::dns_subdomain(name));
+                }
+                if !group.is_empty() {
+                    report.not_supported(&path.child("apiGroup"), &json!(group), &[""]);
+                }
+                if !self.in_namespace() && text(subject, "namespace").is_empty() {
+                    report.required(&path.child("namespace"), "");
+                }
+            }
+            "User" | "Group" if group == GROUP => {}
+            "User" | "Group" => {
+                report.not_supported(&path.child("apiGroup"), &json!(group), &[GROUP]);
+            }
+            other => {
+                let known = ["Group", "ServiceAccount", "User"];
+                report.not_supported(&path.child("kind"), &json!(other), &known);
+            }
+        }
+    }
+}
+
+/// Those of one kind, as a table has them: `a, b`, or `namespace/name`.
+fn subjects(binding: &Value, kind: &str) -> String {
+    let mut all = String::new();
+    for subject in items(binding, "subjects").iter().filter(|subject| text(subject, "kind") == kind)
+    {
+        if !all.is_empty() {
+            all.push_str(", ");
+        }
+        if kind == "ServiceAccount" {
+            // Writing to a string does not fail.
+            let _ = write!(all, "{}/", text(subject, "namespace"));
+        }
+        all.push_str(text(subject, "name"));
+    }
+    all
+}

@@ -1,0 +1,286 @@
+//! Rules: what roles allow. How they are checked, how they compare, and what a rule must look like.
+//!
+//! `*` stands for all verbs, groups, resources or paths; `*/scale` for that part of all resources; `/healthz/*` for all below.
+
+use std::collections::BTreeMap;
+
+pub use k8s_openapi::api::rbac::v1::PolicyRule;
+use serde_json::Value;
+
+use crate::validation::{Path, Report, items};
+
+const ALL: &str = "*";
+
+/// What somebody wants to do to objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Deed<'a> {
+    /// `get`
+    pub verb: &'a str,
+    /// Of the resource; empty for core.
+    pub group: &'a str,
+    /// `pods`
+    pub resource: &'a str,
+    /// `log`; empty for the objects themselves.
+    pub subresource: &'a str,
+    /// The one object that is meant; empty for collections.
+    pub name: &'a str,
+}
+
+/// Whether a rule allows it.
+#[must_use]
+pub fn allows(rule: &PolicyRule, deed: Deed<'_>) -> bool {
+    let resource = |of: &String| {
+        of == ALL
+            || match deed.subresource {
+                "" => of == deed.resource,
+                part => of.split_once('/').is_some_and(|(resource, of)| {
+                    of == part && (resource == deed.resource || resource == ALL)
+                }),
+            }
+    };
+    let names = listed(&rule.resource_names);
+    has_or_all(&rule.verbs, deed.verb)
+        && has_or_all(listed(&rule.api_groups), deed.group)
+        && listed(&rule.resources).iter().any(resource)
+        && (names.is_empty() || has(names, deed.name))
+}
+
+/// Whether a rule allows it on a path that is not a resource's.
+#[must_use]
+pub fn allows_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
+    has_or_all(&rule.verbs, verb)
+        && listed(&rule.non_resource_urls).iter().any(|of| includes_path(of, path))
+}
+
+/// What the wanted rules allow and those that are held do not, in few rules.
+#[must_use]
+pub fn missing(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+    let atoms = wanted.iter().flat_map(atoms);
+    let missing = atoms.filter(|atom| !held.iter().any(|rule| covers(rule, atom)));
+    let mut verbs = BTreeMap::<_, Vec<String>>::new();
+    for atom in missing {
+        let [verb] = atom.verbs.as_slice() else { continue };
+        let parts = [atom.api_groups, atom.resources, atom.resource_names, atom.non_resource_urls];
+        let of = verbs.entry(parts).or_default();
+        if !of.contains(verb) {
+            of.push(verb.clone());
+        }
+    }
+    let together = verbs.into_iter().map(|(parts, verbs)| {
+        let [api_groups, resources, resource_names, non_resource_urls] = parts;
+        PolicyRule { verbs, api_groups, resources, resource_names, non_resource_urls }
+    });
+    together.collect()
+}
+
+/// A rule in one line, as Kubernetes writes it: `{APIGroups:[""], Resources:["pods"], Verbs:["get" "list"]}`.
+#[must_use]
+pub fn print(rule: &PolicyRule) -> String {
+    let parts = [
+        ("APIGroups", listed(&rule.api_groups)),
+        ("Resources", listed(&rule.resources)),
+        ("NonResourceURLs", listed(&rule.non_resource_urls)),
+        ("ResourceNames", listed(&rule.resource_names)),
+        ("Verbs", rule.verbs.as_slice()),
+    ];
+    let parts = parts.into_iter().filter(|(_, list)| !list.is_empty());
+    let parts: Vec<String> = parts.map(|(part, list)| format!("{part}:{}", quoted(list))).collect();
+    format!("{{{}}}", parts.join(", "))
+}
+
+/// Texts as Go writes a list of them: `["a" "b"]`.
+#[must_use]
+pub fn quoted(texts: &[String]) -> String {
+    let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
+    format!("[{}]", texts.join(" "))
+}
+
+/// What a rule names in one of its parts.
+#[must_use]
+pub fn listed(part: &Option<Vec<String>>) -> &[String] {
+    part.as_deref().unwrap_or_default()
+}
+
+fn has(list: &[String], wanted: &str) -> bool {
+    list.iter().any(|it| it == wanted)
+}
+
+fn has_or_all(list: &[String], wanted: &str) -> bool {
+    list.iter().any(|it| it == wanted || it == ALL)
+}
+
+fn includes_path(of: &str, path: &str) -> bool {
+    of == path || of.ends_with(ALL) && path.starts_with(of.trim_end_matches(ALL))
+}
+
+/// The same rule in pieces of one verb on one thing.
+fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
+    let one = |text: &String| Some(vec![text.clone()]);
+    let mut atoms = Vec::new();
+    for verb in &rule.verbs {
+        let verbs = vec![verb.clone()];
+        for url in listed(&rule.non_resource_urls) {
+            let (verbs, non_resource_urls) = (verbs.clone(), one(url));
+            atoms.push(PolicyRule { verbs, non_resource_urls, ..PolicyRule::default() });
+        }
+        for group in listed(&rule.api_groups) {
+            for resource in listed(&rule.resources) {
+                let (api_groups, resources) = (one(group), one(resource));
+                let atom = PolicyRule {
+                    verbs: verbs.clone(),
+                    api_groups,
+                    resources,
+                    ..PolicyRule::default()
+                };
+                match listed(&rule.resource_names) {
+                    [] => atoms.push(atom),
+                    names => atoms.extend(
+                        names
+                            .iter()
+                            .map(|name| PolicyRule { resource_names: one(name), ..atom.clone() }),
+                    ),
+                }
+            }
+        }
+    }
+    atoms
+}
+
+/// Whether a rule allows all that an atom does.
+fn covers(rule: &PolicyRule, atom: &PolicyRule) -> bool {
+    let covers_all = |of: &Option<Vec<String>>, covers: &dyn Fn(&str) -> bool| {
+        listed(of).iter().all(|wanted| covers(wanted))
+    };
+    let (resources, urls) = (listed(&rule.resources), listed(&rule.non_resource_urls));
+    let resource = |wanted: &str| {
+        let part_of_all = wanted.split_once('/').map(|(_, part)| format!("*/{part}"));
+        has_or_all(resources, wanted) || part_of_all.is_some_and(|part| has(resources, &part))
+    };
+    let names = listed(&rule.resource_names);
+    let name = |wanted: &str| names.is_empty() || has(names, wanted);
+    let all_names = names.is_empty() || !listed(&atom.resource_names).is_empty();
+    atom.verbs.iter().all(|verb| has_or_all(&rule.verbs, verb))
+        && covers_all(&atom.api_groups, &|group| has_or_all(listed(&rule.api_groups), group))
+        && covers_all(&atom.resources, &resource)
+        && covers_all(&atom.resource_names, &name)
+        && all_names
+        && covers_all(&atom.non_resource_urls, &|url| urls.iter().any(|of| includes_path(of, url)))
+}
+
+/// The rules of a role; those in a namespace are of nothing outside.
+pub(super) fn validate(report: &mut Report, role: &Value, in_namespace: bool) {
+    let list = Path::Root.child("rules");
+    for (index, rule) in items(role, "rules").iter().enumerate() {
+        let path = list.index(index);
+        if items(rule, "verbs").is_empty() {
+            report.required(&path.child("verbs"), "verbs must contain at least one value");
+        }
+        let is_empty = |part: &str| items(rule, part).is_empty();
+        if is_empty("nonResourceURLs") {
+            if is_empty("apiGroups") {
+                let detail = "resource rules must supply at least one api group";
+                report.required(&path.child("apiGroups"), detail);
+            }
+            if is_empty("resources") {
+                let detail = "resource rules must supply at least one resource";
+                report.required(&path.child("resources"), detail);
+            }
+            continue;
+        }
+        let (urls, path) = (&rule["nonResourceURLs"], path.child("nonResourceURLs"));
+        if in_namespace {
+            let detail = "namespaced rules cannot apply to non-resource URLs";
+            report.invalid(&path, urls.clone(), detail);
+        }
+        if !["apiGroups", "resources", "resourceNames"].into_iter().all(is_empty) {
+            let detail = "rules cannot apply to both regular resources and non-resource URLs";
+            report.invalid(&path, urls.clone(), detail);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn rules(rules: Value) -> Vec<PolicyRule> {
+        serde_json::from_value(rules).expect("rules")
+    }
+
+    fn on<'a>(verb: &'a str, resource: &'a str, subresource: &'a str, name: &'a str) -> Deed<'a> {
+        Deed { verb, group: "", resource, subresource, name }
+    }
+
+    #[test]
+    fn a_rule_allows_what_it_names_and_no_part_of_it() {
+        let rule = &rules(
+            json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods", "pods/log", "*/scale"]}]),
+        )[0];
+        assert!(
+            allows(rule, on("get", "pods", "", "")) && allows(rule, on("get", "pods", "log", "p"))
+        );
+        assert!(allows(rule, on("get", "replicationcontrollers", "scale", "r")));
+        for (verb, resource, part) in [
+            ("list", "pods", ""),
+            ("get", "pods", "exec"),
+            ("get", "nodes", "log"),
+            ("get", "replicationcontrollers", ""),
+        ] {
+            assert!(!allows(rule, on(verb, resource, part, "")), "{verb} {resource}/{part}");
+        }
+        assert!(!allows(rule, Deed { group: "metrics.k8s.io", ..on("get", "pods", "", "") }));
+        let named = &rules(
+            json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "resourceNames": ["a"]}]),
+        )[0];
+        assert!(allows(named, on("get", "pods", "exec", "a")));
+        assert!(
+            !allows(named, on("get", "pods", "", "b"))
+                && !allows(named, on("list", "pods", "", ""))
+        );
+    }
+
+    #[test]
+    fn a_star_at_the_end_of_a_path_is_all_below() {
+        let rule =
+            &rules(json!([{"verbs": ["get"], "nonResourceURLs": ["/version", "/apis/*"]}]))[0];
+        assert!(allows_path(rule, "get", "/version") && allows_path(rule, "get", "/apis/apps/v1"));
+        for path in ["/apis", "/version/", "/metrics"] {
+            assert!(!allows_path(rule, "get", path), "{path}");
+        }
+        assert!(!allows_path(rule, "post", "/version"));
+    }
+
+    #[test]
+    fn what_is_missing_is_told_in_few_rules() {
+        let held = rules(json!([
+            {"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods"]},
+            {"verbs": ["*"], "apiGroups": ["apps"], "resources": ["*/scale"]},
+            {"verbs": ["get"], "apiGroups": [""], "resources": ["secrets"], "resourceNames": ["a"]},
+            {"verbs": ["get"], "nonResourceURLs": ["/apis/*"]},
+        ]));
+        let missing_of =
+            |wanted| -> Vec<String> { missing(&held, &rules(wanted)).iter().map(print).collect() };
+        for covered in [
+            json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "resourceNames": ["p"]}]),
+            json!([{"verbs": ["patch"], "apiGroups": ["apps"], "resources": ["deployments/scale"]}]),
+            json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["secrets"], "resourceNames": ["a"]}]),
+            json!([{"verbs": ["get"], "nonResourceURLs": ["/apis/apps"]}]),
+        ] {
+            assert_eq!(missing_of(covered), Vec::<String>::new());
+        }
+        assert_eq!(
+            missing_of(json!([
+                {"verbs": ["get", "watch", "delete"], "apiGroups": [""], "resources": ["pods"]},
+                {"verbs": ["get"], "apiGroups": [""], "resources": ["secrets"]},
+                {"verbs": ["get"], "nonResourceURLs": ["*"]},
+            ])),
+            [
+                r#"{NonResourceURLs:["*"], Verbs:["get"]}"#,
+                r#"{APIGroups:[""], Resources:["pods"], Verbs:["watch" "delete"]}"#,
+                r#"{APIGroups:[""], Resources:["secrets"], Verbs:["get"]}"#,
+            ]
+        );
+    }
+}

@@ -1,0 +1,32 @@
+//! Requests for tokens: they only travel, so they have no rules of a kind.
+
+use serde_json::Value;
+
+use super::{Cause, Path, Report};
+use crate::object::at;
+
+/// The shortest life of a token, in seconds.
+pub const SECONDS_MIN: i64 = 600;
+/// The longest that can be asked for, in seconds. What is given is shorter.
+const SECONDS_MAX: i64 = 1 << 32;
+
+/// What speaks against a TokenRequest.
+#[must_use]
+pub fn request(request: &Value) -> Vec<Cause> {
+    let mut report = Report::default();
+    let value = at(request, &["spec", "expirationSeconds"]);
+    seconds(&mut report, &Path::Root.child("spec").child("expirationSeconds"), value);
+    report.into_causes()
+}
+
+pub(crate) fn seconds(report: &mut Report, path: &Path<'_>, value: &Value) {
+    match value.as_i64() {
+        Some(seconds) if seconds < SECONDS_MIN => {
+            report.invalid(path, seconds, "may not specify a duration less than 10 minutes");
+        }
+        Some(seconds) if seconds > SECONDS_MAX => {
+            report.invalid(path, seconds, "may not specify a duration larger than 2^32 seconds");
+        }
+        Some(_) | None => {}
+    }
+}

@@ -1,0 +1,157 @@
+//! Other versions of the image under test, made from it in a second, and how machines get them.
+//!
+//! A machine that is on gets one through its API, which checks it ([`Next`]). One that is off finds it in its other slot when it is
+//! switched on ([`Vm::put`]), put there as its node would have done it, but behind all checks.
+
+use std::io::Write as _;
+
+use anyhow::{Context as _, ensure};
+use podium_image::derive::{self, Change};
+use podium_image::disk::ESP_START;
+use podium_image::newc::Tree;
+use podium_init::os_image::OsVersion;
+use podium_init::slots::{Partition, Rename, Tries};
+use serde_json::{Value, json};
+
+use crate::boot::OsImage;
+use crate::links::machine_name;
+use crate::scenario::Rig;
+use crate::vm::Vm;
+
+const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
+/// Where the API has the machines.
+pub const MACHINES: &str = "/apis/podium.dev/v1/machines";
+
+/// An image that others are made from.
+#[derive(Clone, Debug)]
+pub struct Original {
+    /// What it calls itself.
+    pub version: OsVersion,
+    uki: Vec<u8>,
+    stub: Vec<u8>,
+}
+
+impl Original {
+    /// Reads it.
+    ///
+    /// # Errors
+    /// It cannot be read, or systemd's stub is not installed.
+    pub fn read(image: &OsImage) -> anyhow::Result<Self> {
+        let uki = std::fs::read(image.uki())?;
+        let stub = std::fs::read(STUB).context(STUB)?;
+        Ok(Self { version: image.version()?, uki, stub })
+    }
+
+    /// The version after this one.
+    #[must_use]
+    pub fn next(&self) -> OsVersion {
+        OsVersion { minor: self.version.minor + 1, ..self.version }
+    }
+
+    /// The root file system that it has.
+    ///
+    /// # Errors
+    /// It is damaged.
+    pub fn root(&self) -> anyhow::Result<Tree> {
+        derive::root(&self.uki)
+    }
+
+    /// The next version, with a change besides.
+    ///
+    /// # Errors
+    /// The image is damaged.
+    pub fn derive(&self, change: Change) -> anyhow::Result<Vec<u8>> {
+        derive::derive(&self.uki, &self.stub, &Change { version: self.next(), ..change })
+    }
+}
+
+impl Vm {
+    /// Has the machine, which is off, try an image when it is switched on.
+    ///
+    /// # Errors
+    /// It is on, or its disk does not take the image.
+    pub fn put(&mut self, version: OsVersion, image: &[u8], tries: Tries) -> anyhow::Result<()> {
+        let mut file = tempfile::tempfile()?;
+        file.write_all(image)?;
+        let mut partition = self.slots()?;
+        partition.stage(version, &file)?;
+        Ok(partition.rename(&[Rename { version, tries: Some(tries) }])?)
+    }
+
+    /// Makes a version of the machine, which is off, one to fall back to, as if it had served.
+    ///
+    /// # Errors
+    /// It is on, or its disk has no such version.
+    pub fn bless(&mut self, version: OsVersion) -> anyhow::Result<()> {
+        Ok(self.slots()?.rename(&[Rename { version, tries: None }])?)
+    }
+
+    fn slots(&mut self) -> anyhow::Result<Partition> {
+        ensure!(!self.is_on(), "{} is on", self.name());
+        Ok(Partition::open_inside(&self.disk(), ESP_START)?)
+    }
+}
+
+/// A version that the machines do not have yet: the one under test with another number.
+#[derive(Clone, Debug)]
+pub struct Next {
+    /// What it calls itself.
+    pub version: String,
+    digest: String,
+    image: Vec<u8>,
+}
+
+impl Next {
+    /// The one after that of an image.
+    ///
+    /// # Errors
+    /// As of [`Original::read`].
+    pub fn after(image: &OsImage) -> anyhow::Result<Self> {
+        let original = Original::read(image)?;
+        let image = original.derive(Change::default())?;
+        let digest = ring::digest::digest(&ring::digest::SHA256, &image);
+        let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        Ok(Self { version: original.next().to_string(), digest: format!("sha256:{digits}"), image })
+    }
+
+    /// Gives it to a machine, which checks it and hands it on to the others.
+    ///
+    /// # Errors
+    /// The machine refuses it, or does not answer.
+    pub fn hand_over(&self, rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
+        let mut session = rig.cluster.api()?.session()?;
+        let head = format!(
+            "POST {MACHINES}/{}/image?digest={} HTTP/1.1\r\nHost: podium\r\n\
+             Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
+            machine_name(machine),
+            self.digest,
+            self.image.len()
+        );
+        session.say(head.as_bytes())?;
+        let mut answer = session.answer()?;
+        if answer.status == 100 {
+            session.say(&self.image)?;
+            answer = session.answer()?;
+        }
+        answer.json().map(drop)
+    }
+
+    /// Asks for it on all machines.
+    ///
+    /// # Errors
+    /// kubectl's own words.
+    pub fn ask(&self, rig: &Rig) -> anyhow::Result<()> {
+        let upgrade = json!({
+            "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"},
+            "spec": {"version": self.version, "image": {"digest": self.digest}},
+        });
+        rig.apply(&upgrade.to_string()).map(drop)
+    }
+}
+
+/// The version that a machine runs and has blessed.
+#[must_use]
+pub fn blessed(machine: &Value) -> Option<&str> {
+    let slot = machine.pointer("/status/os/running")?;
+    slot["version"].as_str().filter(|_| slot["blessed"] == true)
+}

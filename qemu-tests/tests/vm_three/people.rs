@@ -1,0 +1,70 @@
+//! People with a certificate of their own: let in at every machine, and out at every machine.
+
+use anyhow::{Context as _, ensure};
+use podium_qemu_tests::credentials::NewKey;
+use podium_qemu_tests::node_api::{Answer, Https};
+use podium_qemu_tests::scenario::{Rig, Scenario};
+use serde_json::{Value, json};
+
+use crate::ALL;
+
+pub(crate) const SCENARIOS: [Scenario; 1] =
+    [("a person is let in and out at every machine", a_person_is_let_in_and_out_at_every_machine)];
+
+const PEOPLE: &str = "/apis/podium.dev/v1/people";
+const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+
+fn a_person_is_let_in_and_out_at_every_machine(rig: &mut Rig) -> anyhow::Result<()> {
+    let admin = rig.cluster.api_of(0)?;
+    let person = json!({"metadata": {"name": "anna"}});
+    let person = admin.session()?.request("POST", PEOPLE, &person)?.json()?;
+    let owner = json!({"apiVersion": "podium.dev/v1", "kind": "Person", "name": "anna",
+        "uid": person["metadata"]["uid"], "blockOwnerDeletion": true});
+    let binding = json!({
+        "metadata": {"name": "anna", "ownerReferences": [owner]},
+        "roleRef": {"kind": "ClusterRole", "name": "view"}, "subjects": [{"kind": "User", "name": "anna"}],
+    });
+    admin.session()?.request("POST", BINDINGS, &binding)?.json()?;
+    let NewKey { key_pem, request } = NewKey::make()?;
+    let answer = certify(&admin, &request)?;
+    ensure!(answer.status == 201, "{}", String::from_utf8_lossy(&answer.body));
+    let certificate = String::from_utf8(answer.body)?;
+
+    let mut all = Vec::new();
+    for machine in ALL {
+        let (address, authority) =
+            (rig.cluster.api_address(machine), rig.cluster.authority_of(machine)?);
+        all.push(Https::with_client(address, "127.0.0.1", &authority, &certificate, &key_pem)?);
+    }
+    let codes = |path: &str| -> anyhow::Result<Vec<u16>> {
+        all.iter().map(|api| Ok(api.get(path)?.status)).collect()
+    };
+    // What one machine has written, the others have a moment later.
+    rig.until("anna reads pods everywhere", |_| Ok((codes(PODS)? == [200; 3]).then_some(())))?;
+    ensure!(codes("/api/v1/nodes")? == [403; 3], "anna sees nodes");
+    let watch = all[1].session()?.watch(&format!("{PODS}?watch=1&resourceVersion=0"))?;
+    let mut watch = watch.map_err(|code| anyhow::anyhow!("the watch was answered with {code}"))?;
+
+    let options = json!({"propagationPolicy": "Foreground"});
+    admin.session()?.request("DELETE", &format!("{PEOPLE}/anna"), &options)?.json()?;
+    rig.until("anna is nobody anywhere", |_| Ok((codes(PODS)? == [401; 3]).then_some(())))?;
+    while let Ok(event) = watch.next_event() {
+        event.context("the watch has ended in order, and not because anna was removed")?;
+    }
+    rig.until("anna's role is gone with her", |rig| {
+        let left: Value = rig.cluster.api_of(0)?.get(BINDINGS)?.json()?;
+        let left = left["items"].as_array().is_some_and(Vec::is_empty);
+        Ok(left.then_some(()))
+    })
+}
+
+fn certify(api: &Https, request: &[u8]) -> anyhow::Result<Answer> {
+    let mut session = api.session()?;
+    let head = format!(
+        "POST {PEOPLE}/anna/certificate HTTP/1.1\r\nHost: podium\r\nContent-Length: {}\r\n\r\n",
+        request.len()
+    );
+    session.say(&[head.as_bytes(), request].concat())?;
+    session.answer()
+}
