@@ -372,12 +372,7 @@ impl Core {
 
     fn pick(&self) -> Option<Pick> {
         loop {
-            let count = self.ready.len();
-            if count == 0 {
-                return None;
-            }
-            let index = if count == 1 { 0 } else { self.below(count as u64) };
-            let id = self.ready.take(usize::try_from(index).unwrap_or(0))?;
+            let id = self.ready.take(|count| self.below(count))?;
             if ReadyQueue::is_main(id) {
                 return Some(Pick::Main);
             }
@@ -415,9 +410,10 @@ impl Core {
     }
 
     fn advance(&self) -> bool {
-        let Some((at, wakers)) = self.timers.borrow_mut().next() else { return false };
+        let Some(at) = self.timers.borrow().next() else { return false };
         self.now.set(at.max(self.now.get()));
-        for waker in wakers {
+        let due = || self.timers.borrow_mut().take(at);
+        while let Some(waker) = due() {
             waker.wake();
         }
         true

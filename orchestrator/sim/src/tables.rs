@@ -27,7 +27,7 @@ const LOOK: Duration = Duration::from_millis(50);
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The uids of the pods that each slice offers, and its revision.
-type Offered = BTreeMap<Arc<str>, (u64, BTreeSet<String>)>;
+type Offered = BTreeMap<Arc<str>, (u64, Arc<BTreeSet<String>>)>;
 
 /// One life's table, and what it knows of the others. Clones are the same.
 #[derive(Clone, Default)]
@@ -152,9 +152,10 @@ impl ServiceTables {
     fn judge(&self, cluster: &Cluster, view: &View, pod: &str, withdrawn: u64) {
         let living = self.state().living.clone();
         for node in cluster.numbers().into_iter().filter(|node| living.contains(&name_of(*node))) {
-            let is_old = |(slice, (revision, offered)): (&Arc<str>, &(u64, BTreeSet<String>))| {
-                *revision < withdrawn && offered.contains(pod) && view.get(slice).is_some()
-            };
+            let is_old =
+                |(slice, (revision, offered)): (&Arc<str>, &(u64, Arc<BTreeSet<String>>))| {
+                    *revision < withdrawn && offered.contains(pod) && view.get(slice).is_some()
+                };
             let offers = |tables: &Self| tables.state().offered.iter().any(is_old);
             if cluster.pulse(node).is_some_and(|pulse| offers(pulse.tables())) {
                 let what =
@@ -195,10 +196,10 @@ async fn take(watch: &mut Watch, wanted: &mut Offered) -> Result<(), WatchError>
     Ok(())
 }
 
-fn offered_by(record: &Record) -> (u64, BTreeSet<String>) {
+fn offered_by(record: &Record) -> (u64, Arc<BTreeSet<String>>) {
     let slice: Value = serde_json::from_slice(&record.value).unwrap_or_default();
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();
     let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
     let uid = |endpoint: &Value| Some(endpoint["targetRef"]["uid"].as_str()?.to_owned());
-    (record.mod_revision.0, ready.filter_map(uid).collect())
+    (record.mod_revision.0, Arc::new(ready.filter_map(uid).collect()))
 }

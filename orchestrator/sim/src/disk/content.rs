@@ -1,4 +1,9 @@
 //! The bytes of a file, without the zeros at its end: a reserved log segment of megabytes costs nothing here.
+//!
+//! What was written is kept as it came and shared by what programs read and what is durable, so that no byte is copied on its way to
+//! the plate.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -9,8 +14,11 @@ const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Default)]
 pub(super) struct Content {
-    bytes: Vec<u8>,
-    /// Never less than `bytes.len()`; the rest is zeros.
+    /// By where they begin. None is empty, and no two overlap; between them are zeros.
+    pieces: BTreeMap<usize, Bytes>,
+    /// Everything behind this is zeros. No piece goes further.
+    stored: usize,
+    /// Never less than `stored`.
     length: usize,
 }
 
@@ -21,20 +29,64 @@ impl Content {
 
     /// How many bytes may differ from zero.
     pub(super) fn stored(&self) -> usize {
-        self.bytes.len()
+        self.stored
     }
 
     pub(super) fn read(&self, offset: usize, length: usize) -> Bytes {
         let end = offset.saturating_add(length).min(self.length);
         let start = offset.min(end);
-        let mut bytes = self.bytes.get(start..end.min(self.bytes.len())).unwrap_or(&[]).to_vec();
-        bytes.resize(end - start, 0);
+        let first = self.pieces.range(..=start).next_back();
+        if let Some((at, piece)) = first.filter(|(at, piece)| *at + piece.len() >= end) {
+            return piece.slice(start - at..end - at);
+        }
+        let mut bytes = vec![0; end - start];
+        let from = first.map_or(start, |(at, _)| *at);
+        for (at, piece) in self.pieces.range(from..end) {
+            let (left, right) = (start.max(*at), end.min(at + piece.len()));
+            if left < right {
+                bytes[left - start..right - start].copy_from_slice(&piece[left - at..right - at]);
+            }
+        }
         bytes.into()
     }
 
     pub(super) fn flip(&mut self, bit: usize) {
-        if let Some(byte) = self.bytes.get_mut(bit / 8) {
-            *byte ^= 1 << (bit % 8);
+        let at = bit / 8;
+        if at < self.stored {
+            let flipped = self.read(at, 1)[0] ^ 1 << (bit % 8);
+            self.write(at, Bytes::copy_from_slice(&[flipped]));
+        }
+    }
+
+    fn write(&mut self, offset: usize, bytes: Bytes) {
+        let end = offset + bytes.len();
+        self.stored = self.stored.max(end);
+        self.length = self.length.max(end);
+        if bytes.is_empty() {
+            return;
+        }
+        self.clear(offset, end);
+        self.pieces.insert(offset, bytes);
+    }
+
+    fn truncate(&mut self, length: usize) {
+        self.clear(length, usize::MAX);
+        self.stored = self.stored.min(length);
+        self.length = self.length.min(length);
+    }
+
+    /// Makes zeros of all between two places.
+    fn clear(&mut self, start: usize, end: usize) {
+        while let Some((&at, piece)) = self.pieces.range(..end).next_back() {
+            let piece_end = at + piece.len();
+            if piece_end <= start {
+                break;
+            }
+            let before = (at < start).then(|| piece.slice(..start - at));
+            let behind = (piece_end > end).then(|| piece.slice(end - at..));
+            self.pieces.remove(&at);
+            self.pieces.extend(before.map(|piece| (at, piece)));
+            self.pieces.extend(behind.map(|piece| (end, piece)));
         }
     }
 }
@@ -56,24 +108,10 @@ impl Change {
     }
 
     pub(super) fn apply(&self, content: &mut Content) {
-        content.length = content.length.max(self.end());
         match self {
-            Self::Write { offset, bytes } => {
-                let end = offset + bytes.len();
-                // Most writes are at the end of a file: no zeros are written to be overwritten.
-                if content.bytes.len() <= *offset {
-                    content.bytes.resize(*offset, 0);
-                    content.bytes.extend_from_slice(bytes);
-                } else {
-                    content.bytes.resize(end.max(content.bytes.len()), 0);
-                    content.bytes[*offset..end].copy_from_slice(bytes);
-                }
-            }
-            Self::Reserve(_) => {}
-            Self::Truncate(length) => {
-                content.length = content.length.min(*length);
-                content.bytes.truncate(*length);
-            }
+            Self::Write { offset, bytes } => content.write(*offset, bytes.clone()),
+            Self::Reserve(length) => content.length = content.length.max(*length),
+            Self::Truncate(length) => content.truncate(*length),
         }
     }
 
@@ -91,5 +129,62 @@ impl Change {
             return Some(Self::Write { offset: offset + cut, bytes: bytes.slice(cut..) });
         }
         Some(Self::Write { offset, bytes: bytes.slice(..cut) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proptest::prelude::{Strategy, any, prop_assert_eq, prop_oneof, proptest};
+
+    use super::{Change, Content};
+
+    /// What the file holds if every byte is kept for itself; the length and how much may differ from zero are those of `Content`.
+    fn plain(changes: &[Change]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for change in changes {
+            bytes.resize(bytes.len().max(change.end()), 0);
+            match change {
+                Change::Write { offset, bytes: new } => {
+                    bytes[*offset..offset + new.len()].copy_from_slice(new);
+                }
+                Change::Reserve(_) => {}
+                Change::Truncate(length) => bytes.truncate(*length),
+            }
+        }
+        bytes
+    }
+
+    fn change() -> impl Strategy<Value = Change> {
+        let write = (0..60_usize, proptest::collection::vec(1..=255_u8, 0..30))
+            .prop_map(|(offset, bytes)| Change::Write { offset, bytes: Bytes::from(bytes) });
+        prop_oneof![
+            6 => write,
+            1 => (0..90_usize).prop_map(Change::Reserve),
+            1 => (0..90_usize).prop_map(Change::Truncate),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn what_was_written_is_read(
+            changes in proptest::collection::vec(change(), 0..20),
+            offset in 0..100_usize,
+            length in 0..100_usize,
+            bit in any::<proptest::sample::Index>(),
+        ) {
+            let (mut content, mut plain) = (Content::default(), plain(&changes));
+            changes.iter().for_each(|change| change.apply(&mut content));
+            if content.stored() > 0 {
+                let bit = bit.index(content.stored() * 8);
+                content.flip(bit);
+                plain[bit / 8] ^= 1 << (bit % 8);
+            }
+            prop_assert_eq!(content.length(), plain.len());
+            prop_assert_eq!(&content.read(0, usize::MAX)[..], &plain[..]);
+            let end = (offset + length).min(plain.len());
+            prop_assert_eq!(&content.read(offset, length)[..], &plain[offset.min(end)..end]);
+            prop_assert_eq!(plain[content.stored()..].iter().position(|byte| *byte != 0), None);
+        }
     }
 }

@@ -36,14 +36,13 @@ impl ReadyQueue {
         self.ids().push(id);
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.ids().len()
-    }
-
-    /// Takes the id at `index` and lets its task be woken again.
-    pub(super) fn take(&self, index: usize) -> Option<u64> {
+    /// Takes the id that `choose` chooses, if there are several.
+    pub(super) fn take(&self, choose: impl FnOnce(u64) -> u64) -> Option<u64> {
         let mut ids = self.ids();
-        (index < ids.len()).then(|| ids.swap_remove(index))
+        match ids.len() {
+            0 | 1 => ids.pop(),
+            count => Some(ids.swap_remove(usize::try_from(choose(count as u64)).unwrap_or(0))),
+        }
     }
 
     pub(super) fn is_main(id: u64) -> bool {

@@ -36,16 +36,14 @@ impl Timers {
         self.entries.remove(&key)
     }
 
-    /// Takes all timers of the earliest instant.
-    pub(super) fn next(&mut self) -> Option<(Duration, Vec<Waker>)> {
-        let (first, waker) = self.entries.pop_first()?;
-        let mut wakers = vec![waker];
-        while let Some(entry) = self.entries.first_entry() {
-            if entry.key().at > first.at {
-                break;
-            }
-            wakers.push(entry.remove());
-        }
-        Some((first.at, wakers))
+    /// The earliest instant.
+    pub(super) fn next(&self) -> Option<Duration> {
+        self.entries.first_key_value().map(|(key, _)| key.at)
+    }
+
+    /// Takes a timer of this instant, which is the earliest.
+    pub(super) fn take(&mut self, at: Duration) -> Option<Waker> {
+        let first = self.entries.first_entry().filter(|first| first.key().at == at)?;
+        Some(first.remove())
     }
 }

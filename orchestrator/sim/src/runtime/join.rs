@@ -4,6 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use futures::FutureExt;
 use futures::channel::oneshot;
 
 use crate::executor::{self, Life};
@@ -41,10 +42,8 @@ where
     F::Output: Send + 'static,
 {
     let (sender, receiver) = oneshot::channel();
-    let task = async move {
-        let output = future.await;
-        drop(sender.send(output));
-    };
+    // An async block would have room for the future twice, and copy it from one place to the other.
+    let task = future.map(move |output| drop(sender.send(output)));
     executor::with(|core| core.spawn(life, Box::pin(task)));
     JoinHandle(receiver)
 }
