@@ -41,7 +41,8 @@ STAGES = .podium/stages
 # What the image ships, and every test there is. Cargo chooses a dependency's features by what is built together, so whatever names
 # these sets finds the crates of the stage before it, and whatever names one crate builds them again.
 PROGRAMS = --release --locked -p podium -p podium-init -p podium-node -p podium-shim
-TESTS = --workspace --lib --bins --tests --examples --locked --features podium-sim/planted-bugs
+WORKSPACE = --workspace --locked --features podium-sim/planted-bugs
+TESTS = $(WORKSPACE) --lib --bins --tests --examples
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
 # Clippy is the compiler, and more: what it has looked at can be run, and is compiled once.
@@ -160,20 +161,23 @@ bench: image test-deps
 	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS))
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
-campaign: image test-deps
-	cargo run --release --locked -p podium-qemu-tests --example campaign -- --image $(abspath $(IMAGE)) --minutes $(MINUTES) \
-	$(if $(ONLY),--only $(ONLY))
+campaign: simulator image test-deps
+	$(CLIPPY) cargo build $(WORKSPACE) --examples --test 'vm_*' --message-format json-render-diagnostics > .podium/artifacts.json
+	$(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
+	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
-# One of the parsers of bytes from outside, for libFuzzer, for some minutes on both processors: SEED says which, and where it begins.
+# One of the parsers of bytes from outside, for libFuzzer, for some minutes: SEED says which, and where it begins.
 # What tells the fuzzer which way a run took is in stable Rust; nothing else of it is in the programs that ship.
 FUZZ = .podium/fuzz
+# What has led it somewhere new is kept for each parser, so that its minutes add up.
+CORPUS = $(FUZZ)/corpus/$$(($(SEED) % $$(grep -c 'seeds: seeds::' qemu-tests/fuzz/src/lib.rs)))
 fuzz: build-deps
 	$(call install,g++)
 	cargo build --release --locked -p podium-fuzz --features libfuzzer --target-dir $(FUZZ)/target --config \
 	'target.$(TARGET).rustflags = ["-Cdebug-assertions", "-Coverflow-checks", "-Cpasses=sancov-module", "-Cllvm-args=-sanitizer-coverage-level=4", "-Cllvm-args=-sanitizer-coverage-inline-8bit-counters", "-Cllvm-args=-sanitizer-coverage-pc-table", "-Cllvm-args=-sanitizer-coverage-trace-compares"]'
-	rm -rf $(FUZZ)/seeds && mkdir -p $(FUZZ)/seeds $(FUZZ)/found
-	PODIUM_FUZZ=$(SEED) PODIUM_FUZZ_SEEDS=$(FUZZ)/seeds $(FUZZ)/target/$(TARGET)/release/podium-fuzz $(FUZZ)/seeds \
-	-fork=2 -seed=$(SEED) -max_total_time=$$(($(MINUTES) * 60)) -timeout=10 -rss_limit_mb=1024 -artifact_prefix=$(FUZZ)/found/
+	mkdir -p $(FUZZ)/found $(CORPUS)
+	PODIUM_FUZZ=$(SEED) PODIUM_FUZZ_SEEDS=$(CORPUS) $(FUZZ)/target/$(TARGET)/release/podium-fuzz $(CORPUS) -verbosity=0 -print_final_stats=1 \
+	-seed=$(SEED) -max_total_time=$$(($(MINUTES) * 60)) -timeout=10 -rss_limit_mb=1024 -artifact_prefix=$(FUZZ)/found/ 2>&1
 
 # The control plane in one process, under hollow nodes: docs/scale.md. STORIES=spread,death for more than growing and resting.
 scale: build-deps

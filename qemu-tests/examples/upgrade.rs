@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::boot::{Firmware, OsImage};
 use podium_qemu_tests::clients::{Clients, Load};
@@ -20,10 +20,8 @@ use podium_qemu_tests::history;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, blank, image};
 use podium_qemu_tests::versions::{MACHINES, Next, blessed};
 use podium_switch::OutsidePort;
-use serde_json::Value;
 
 const ALL: [u16; 3] = [0, 1, 2];
-const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 /// Where clients of the Service tell what became of each request.
 const COUNTER_PORT: u16 = 7070;
 const LOAD: Load = Load { writers: 1, readers: 1, registers: 3 };
@@ -128,42 +126,14 @@ impl Counter {
     }
 }
 
-/// Waits until all is done that the object asks for.
-fn wait_until_done(rig: &mut Rig, limit: Duration) -> anyhow::Result<()> {
-    let (started, mut told) = (Instant::now(), Value::Null);
-    loop {
-        // Whom we ask may be on its way down.
-        let upgrades = rig.list(UPGRADES).unwrap_or_default();
-        let status = upgrades.first().map(|it| it["status"].clone()).unwrap_or_default();
-        if status["waitsFor"] != told {
-            told = status["waitsFor"].clone();
-            println!("{:.1}s: {told}", started.elapsed().as_secs_f64());
-        }
-        let conditions = status["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let is =
-            |kind: &str| conditions.iter().any(|it| it["type"] == kind && it["status"] == "True");
-        ensure!(!is("Failed"), "{status}");
-        if is("Done") {
-            return Ok(());
-        }
-        if started.elapsed() > limit {
-            bail!("not done after {limit:?}: {status}");
-        }
-        std::thread::park_timeout(Duration::from_millis(500));
-    }
-}
-
 fn go_to_the_next_version(rig: &mut Rig, counter: &Counter) -> anyhow::Result<()> {
-    rig.until("the first version to be blessed", |rig| {
-        let machines = rig.list(MACHINES)?;
-        let count = machines.iter().filter(|machine| blessed(machine).is_some()).count();
-        Ok((count == ALL.len()).then_some(()))
-    })?;
+    let image = OsImage::open(&image()?)?;
+    rig.wait_blessed(&image.version()?.to_string())?;
     rig.apply(&PODS.replace("COUNTER", &format!("{GATEWAY} {COUNTER_PORT}")))?;
     for deployment in ["deployment/web", "deployment/client"] {
         rig.kubectl.run(&["rollout", "status", deployment, POD_LIMIT])?;
     }
-    let next = Next::after(&OsImage::open(&image()?)?)?;
+    let next = Next::after(&image)?;
     next.hand_over(rig, ALL[2])?;
     let clients = Clients::start(&mut rig.cluster, &ALL, LOAD)?;
     clients.wait_for_writes(10, PATIENCE)?;
@@ -172,20 +142,21 @@ fn go_to_the_next_version(rig: &mut Rig, counter: &Counter) -> anyhow::Result<()
     let started = Instant::now();
     next.ask(rig)?;
     let limit = rig.cluster.patient(LIMIT);
-    wait_until_done(rig, limit)?;
+    let status = rig.follow_upgrade(limit, |_, _| Ok(()))?;
+    ensure!(status["failed"].is_null(), "{status}");
     let took = started.elapsed();
     clients.wait_for_writes(10, PATIENCE)?;
     let done = clients.stop()?;
     let (gap, most) = (history::longest_gap(&done), rig.cluster.patient(GAP));
     let (answered, failed) = (counter.answered(), counter.failed.load(Ordering::Relaxed));
     println!(
-        "{} on {} machines after {:.1}s, longest gap between writes {:.2}s (a real machine is {} times faster); \
+        "{} on {} machines after {:.1}s, longest gap between writes {:.2}s (timings.factor {}); \
          {failed} of {} requests failed",
         next.version,
         ALL.len(),
         took.as_secs_f64(),
         gap.as_secs_f64(),
-        rig.cluster.accelerator().0.patience(),
+        rig.cluster.accelerator().0.timings_factor(),
         answered + failed,
     );
     history::check(&done)?;

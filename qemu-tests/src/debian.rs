@@ -47,7 +47,7 @@ pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<Pat
 ///
 /// # Errors
 /// The folder cannot be made or written to.
-pub(crate) fn alone(folder: &Path) -> anyhow::Result<File> {
+pub fn alone(folder: &Path) -> anyhow::Result<File> {
     let path = make(folder)?.join(".lock");
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
     rustix::fs::flock(&lock, FlockOperation::LockExclusive)?;

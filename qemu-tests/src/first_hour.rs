@@ -6,6 +6,7 @@
 mod commands;
 mod language;
 mod listening;
+mod operators;
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -19,6 +20,7 @@ use crate::tools::Tool;
 pub use commands::{Command, HELM, KUBECTL};
 pub use language::{Language, STEPS};
 pub use listening::Listening;
+pub use operators::operators;
 
 /// Where the files are that commands name.
 #[must_use]

@@ -3,7 +3,9 @@
 //! A machine that is on gets one through its API, which checks it ([`Next`]). One that is off finds it in its other slot when it is
 //! switched on ([`Vm::put`]), put there as its node would have done it, but behind all checks.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_image::derive::{self, Change};
@@ -21,6 +23,7 @@ use crate::vm::Vm;
 const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
 /// Where the API has the machines.
 pub const MACHINES: &str = "/apis/podium.dev/v1/machines";
+const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 
 /// An image that others are made from.
 #[derive(Clone, Debug)]
@@ -107,8 +110,16 @@ impl Next {
     /// # Errors
     /// As of [`Original::read`].
     pub fn after(image: &OsImage) -> anyhow::Result<Self> {
+        Self::changed(image, Change::default())
+    }
+
+    /// The same, with a change besides.
+    ///
+    /// # Errors
+    /// As of [`Original::read`].
+    pub fn changed(image: &OsImage, change: Change) -> anyhow::Result<Self> {
         let original = Original::read(image)?;
-        let image = original.derive(Change::default())?;
+        let image = original.derive(change)?;
         let digest = ring::digest::digest(&ring::digest::SHA256, &image);
         let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         Ok(Self { version: original.next().to_string(), digest: format!("sha256:{digits}"), image })
@@ -146,6 +157,51 @@ impl Next {
             "spec": {"version": self.version, "image": {"digest": self.digest}},
         });
         rig.apply(&upgrade.to_string()).map(drop)
+    }
+}
+
+impl Rig {
+    /// Waits until all machines run this version and have blessed it.
+    ///
+    /// # Errors
+    /// [`crate::scenario::PATIENCE`] has passed.
+    pub fn wait_blessed(&mut self, version: &str) -> anyhow::Result<()> {
+        self.until(&format!("{version} to be blessed"), |rig| {
+            let machines = rig.list(MACHINES)?;
+            let count = machines.iter().filter(|it| blessed(it) == Some(version)).count();
+            Ok((count == usize::from(rig.cluster.machine_count())).then_some(()))
+        })
+    }
+
+    /// Follows the cluster's upgrade to its end, good or bad, and gives its status. `at_step` is called once for each thing that it says it
+    /// waits for.
+    ///
+    /// # Errors
+    /// `limit` has passed, or `at_step` has failed.
+    pub fn follow_upgrade(
+        &mut self,
+        limit: Duration,
+        mut at_step: impl FnMut(&mut Self, &str) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Value> {
+        let (started, mut steps) = (Instant::now(), BTreeSet::new());
+        loop {
+            // Whom we ask may be on its way down.
+            let upgrades = self.list(UPGRADES).unwrap_or_default();
+            let status = upgrades.first().map(|it| it["status"].clone()).unwrap_or_default();
+            let list = |name: &str| status[name].as_array().into_iter().flatten();
+            if list("conditions").any(|it| it["type"] == "Progressing" && it["status"] == "False") {
+                return Ok(status);
+            }
+            ensure!(started.elapsed() < limit, "not over after {limit:?}: {status}");
+            let mut waits = list("waitsFor").filter_map(Value::as_str);
+            match waits.find(|step| steps.insert((*step).to_owned())) {
+                Some(step) => {
+                    println!("{:.1}s: {step}", started.elapsed().as_secs_f64());
+                    at_step(self, step)?;
+                }
+                None => std::thread::park_timeout(Duration::from_millis(500)),
+            }
+        }
     }
 }
 

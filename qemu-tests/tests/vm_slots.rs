@@ -1,20 +1,26 @@
 //! A machine that is started by UEFI: it goes to a version that serves, and back from one that does not, by itself.
 //!
-//! Other versions are derived from the image under test, and put into the other slot while the machine is off, in the way in which its node
-//! puts them there.
+//! Other versions are derived from the image under test. The bad ones are put into the other slot while the machine is off, behind all
+//! checks.
 
-use anyhow::ensure;
+use std::fs::File;
+use std::ops::Range;
+
+use anyhow::Context as _;
 use podium_image::derive::{Change, Damage};
 use podium_init::slots::Tries;
 use podium_qemu_tests::boot::{Firmware, OsImage};
-use podium_qemu_tests::scenario::{
-    BOOT_LIMIT, PATIENCE, Rig, Scenario, blank, image, wait_console,
-};
-use podium_qemu_tests::versions::Original;
+use podium_qemu_tests::disk::copy_sparse;
+use podium_qemu_tests::scenario::{BOOT_LIMIT, Rig, blank, image, wait_console};
+use podium_qemu_tests::versions::{Next, Original};
+use podium_qemu_tests::volatile::Chance;
+use podium_qemu_tests::write_log::WriteLog;
 use podium_qemu_tests::{Cluster, ClusterOptions};
 
 /// Counting to three takes an emulated machine minutes. That it is done is shown in `podium_init::slots`, and by `make campaign ONLY=faults`.
 const ONE_TRY: Tries = Tries { left: 1, done: 0 };
+/// Each is a boot. `make campaign ONLY=upgrade-cuts` tries all there are.
+const CUTS: usize = 2;
 
 fn options(name: &str) -> anyhow::Result<ClusterOptions> {
     Ok(ClusterOptions { firmware: Firmware::Uefi, registry: false, ..blank(name)? })
@@ -65,59 +71,67 @@ fn an_image_that_is_cut_off_is_passed_by() -> anyhow::Result<()> {
     falls_back("vm-slots-cut", Change::default(), |all| all / 2, why)
 }
 
-fn the_first_version_is_blessed_when_it_has_served(rig: &mut Rig) -> anyhow::Result<()> {
-    let first = original()?.version;
+/// Goes to the next version as it is ordered, and tells which of the disk's writes and flushes that took.
+fn the_next_version_keeps_what_the_first_has_written(
+    rig: &mut Rig,
+) -> anyhow::Result<Range<usize>> {
+    let (first, next) = (original()?.version, Next::after(&OsImage::open(&image()?)?)?);
     wait_console(&mut rig.cluster, &format!("{first} is on trial"))?;
-    wait_console(&mut rig.cluster, &format!("version {first} is blessed"))?;
+    rig.wait_blessed(&first.to_string())?;
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-first}}")?;
-    Ok(())
-}
-
-fn the_next_version_keeps_what_the_first_has_written(rig: &mut Rig) -> anyhow::Result<()> {
-    let original = original()?;
-    let (first, next) = (original.version, original.next());
-    ensure!(rig.cluster.machine(0).shut_down(PATIENCE)?, "the power button does nothing");
-    let image = original.derive(Change::default())?;
-    rig.cluster.machine(0).put(next, &image, Tries::NEW)?;
-    rig.cluster.power_on()?;
-    wait_console(&mut rig.cluster, &format!("{next} is on trial; {first} rests"))?;
-    wait_console(&mut rig.cluster, &format!("version {next} is blessed"))?;
-    rig.wait_ready()?;
+    let from = rig.cluster.machine(0).writes()?.entries().len();
+    next.hand_over(rig, 0)?;
+    next.ask(rig)?;
+    wait_console(&mut rig.cluster, &format!("{} is on trial; {first} rests", next.version))?;
+    rig.wait_blessed(&next.version)?;
     rig.kubectl.run(&["get", "configmap", "of-the-first"])?;
-    rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-next}}")?;
-    Ok(())
+    Ok(from..rig.cluster.machine(0).writes()?.entries().len())
 }
 
 fn and_so_does_the_first_when_the_cluster_goes_back(rig: &mut Rig) -> anyhow::Result<()> {
     let original = original()?;
     let (first, next) = (original.version, original.next());
     let digest = OsImage::open(&image()?)?.digest()?;
+    rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-next}}")?;
     rig.apply(&format!(
         "{{apiVersion: podium.dev/v1, kind: ClusterUpgrade, metadata: {{name: cluster}}, \
          spec: {{version: {first}, image: {{digest: 'sha256:{digest}'}}}}}}"
     ))?;
     wait_console(&mut rig.cluster, &format!("{first} is on trial; {next} rests"))?;
-    wait_console(&mut rig.cluster, &format!("version {first} is blessed"))?;
-    rig.wait_ready()?;
+    rig.wait_blessed(&first.to_string())?;
     rig.kubectl.run(&["get", "configmap", "of-the-first", "of-the-next"])?;
+    Ok(())
+}
+
+/// Boots the disk as it was after some of these writes, which the cluster's seed chooses.
+fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> anyhow::Result<()> {
+    let [before, log] =
+        ["before.raw", "writes.log"].map(|it| rig.cluster.layout().cluster().join(it));
+    rig.cluster.machine(0).take_writes(&before, &log)?;
+    let (log, disk) = (WriteLog::open(&log)?, rig.cluster.machine(0).disk());
+    let mut chance = Chance::new(rig.cluster.seed());
+    for _ in 0..CUTS {
+        let point = writes.start + usize::try_from(chance.below(writes.len() as u64))?;
+        println!("the power is cut after write {point} of {writes:?}");
+        copy_sparse(&before, &disk)?;
+        log.repeat_all(0..point, &File::options().write(true).open(&disk)?)?;
+        rig.cluster.power_on()?;
+        rig.cluster.wait_served(0, BOOT_LIMIT)?;
+        // It may be on its way to the next version already.
+        rig.until("what was written", |rig| {
+            rig.kubectl.run(&["get", "configmap", "of-the-first"]).map(Some)
+        })?;
+        rig.cluster.machine(0).cut_power()?;
+    }
     Ok(())
 }
 
 #[test]
 fn a_machine_goes_to_the_next_version_and_back() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 3] = [
-        (
-            "the first version is blessed when it has served",
-            the_first_version_is_blessed_when_it_has_served,
-        ),
-        (
-            "the next version keeps what the first has written",
-            the_next_version_keeps_what_the_first_has_written,
-        ),
-        (
-            "and so does the first when the cluster goes back",
-            and_so_does_the_first_when_the_cluster_goes_back,
-        ),
-    ];
-    Rig::boot(&options("vm-slots")?)?.run(&scenarios)
+    let mut rig = Rig::boot(&ClusterOptions { volatile_cache: true, ..options("vm-slots")? })?;
+    let went = the_next_version_keeps_what_the_first_has_written(&mut rig).and_then(|writes| {
+        and_so_does_the_first_when_the_cluster_goes_back(&mut rig)?;
+        a_power_cut_on_the_way_loses_nothing(&mut rig, writes)
+    });
+    went.with_context(|| rig.cluster.consoles())
 }

@@ -5,6 +5,7 @@
 //!
 //! Elsewhere: how a cluster is made (the rig), and what the figures mean (the page).
 
+mod api;
 mod boot;
 mod etcd;
 mod figures;
@@ -31,11 +32,12 @@ use podium_qemu_tests::{Cluster, ClusterOptions, page};
 type Part = fn(&mut Bench) -> anyhow::Result<String>;
 
 /// In the order of the page.
-const PARTS: [(&str, Part); 8] = [
+const PARTS: [(&str, Part); 9] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", guest::measure),
     ("store", store::measure),
+    ("api", api::measure),
     ("forming", forming::measure),
     ("losses", losses::measure),
     ("throughput", throughput::measure),
@@ -51,10 +53,13 @@ struct Arguments {
     /// The folder with the programs that the image holds, and this one's examples.
     #[arg(long)]
     programs: PathBuf,
+    /// The API's example `serve` as an earlier commit builds it, to be measured in turns with this one's.
+    #[arg(long)]
+    earlier_api: Option<PathBuf>,
     /// The page to write the tables into.
     #[arg(long)]
     page: Option<PathBuf>,
-    /// Only these parts, of sizes, boot, guest, store, forming, losses, throughput and upgrade; all if left out.
+    /// Only these parts; all if left out.
     #[arg(long, value_delimiter = ',', value_parser = PARTS.map(|(name, _)| name))]
     only: Vec<String>,
 }
@@ -65,6 +70,7 @@ struct Bench {
     /// Its folder.
     image_folder: PathBuf,
     programs: PathBuf,
+    earlier_api: Option<PathBuf>,
     cluster: Cluster,
     accelerator: Accelerator,
     /// The rig's downloads.
@@ -93,6 +99,7 @@ fn main() -> anyhow::Result<()> {
         image: OsImage::open(&arguments.image)?,
         image_folder: arguments.image,
         programs: arguments.programs,
+        earlier_api: arguments.earlier_api,
         accelerator: cluster.accelerator().0,
         cluster,
         cache: layout.cache(),

@@ -53,11 +53,7 @@ struct Way {
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let options = bench.options("bench-upgrade", COUNT)?;
     let mut rig = Rig::boot(&ClusterOptions { firmware: Firmware::Uefi, ..options })?;
-    rig.until("the first version to be blessed", |rig| {
-        let machines = rig.list(MACHINES)?;
-        let count = machines.iter().filter(|machine| blessed(machine).is_some()).count();
-        Ok((count == usize::from(COUNT)).then_some(()))
-    })?;
+    rig.wait_blessed(&bench.image.version()?.to_string())?;
     let next = Next::after(&bench.image)?;
     next.hand_over(&mut rig, COUNT - 1)?;
     let ways = follow(&mut rig, &next)?;

@@ -1,20 +1,25 @@
 //! What is too long for the gate, an hour at a time: `make campaign`.
 //!
-//! A campaign is a row of [`CAMPAIGNS`]: a command that puts a number of cases to the proof, counted from one that nobody has
+//! A campaign is a row of [`CAMPAIGNS`]: a program that puts a number of cases to the proof, counted from one that nobody has
 //! tried yet. Most rounds last a few minutes; after each, how far it got is written down ([`progress`]), so that the next hour,
-//! on whatever machine, goes on from there, and a round that was interrupted is run again.
+//! on whatever machine, goes on from there, and a round that was interrupted is run again. Different campaigns may run side by
+//! side.
 //!
 //! Elsewhere: what the cases are (the simulator, the scenarios), and what to make of a finding (`docs/campaigns.md`).
 
+mod program;
 mod progress;
 
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Parser;
+use podium_qemu_tests::scenario::project;
+use podium_qemu_tests::{debian, page};
+use program::{Built, Program, Variable};
 use progress::{Finding, Progress};
 
 /// Cases of one kind.
@@ -26,161 +31,128 @@ struct Campaign {
     round: u64,
     /// Of an hour, in comparison with the others.
     share: u32,
-    /// What puts so many cases to the proof, from the first on.
-    command: fn(image: &Path, first: u64, cases: u64) -> Command,
+    program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 13] = [
+const CAMPAIGNS: [Campaign; 15] = [
     Campaign {
         name: "seeds",
         case: "a simulated cluster that lives for ten minutes and more under faults",
         round: 500,
         share: 3,
-        command: |_, first, cases| simulator("run", first, cases),
+        program: Program::Simulator(&["run"]),
     },
     Campaign {
         name: "voters",
         case: "a simulated cluster whose machines are lost for good, now and then most of them at once, and others come",
         round: 500,
         share: 2,
-        command: |_, first, cases| load("voters", first, cases),
+        program: Program::Simulator(&["run", "--load", "voters"]),
     },
     Campaign {
         name: "upgrades",
         case: "a simulated cluster that is brought from one version to another, of which some do not work",
         round: 500,
         share: 2,
-        command: |_, first, cases| load("upgrade", first, cases),
+        program: Program::Simulator(&["run", "--load", "upgrade"]),
     },
     Campaign {
         name: "losses",
         case: "a simulated cluster that loses machines, for each of the guarantees",
         round: 500,
         share: 1,
-        command: |_, first, cases| simulator("loss", first, cases),
+        program: Program::Simulator(&["loss"]),
     },
     Campaign {
         name: "cuts",
         case: "a machine whose power and disk cache are cut twenty times under writes",
         round: 1,
         share: 2,
-        command: |image, first, _| {
-            let mut command = machines(image, &["test", "--test", "vm_power"]);
-            command.args(["--", "--nocapture"]).env("PODIUM_SEED", first.to_string());
-            command
-        },
+        program: Program::Test("vm_power", Variable::First("PODIUM_SEED")),
     },
     Campaign {
         name: "withdrawal",
         case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
         round: 200,
         share: 2,
-        command: |image, _, cases| {
-            let mut command = machines(image, &["test", "--test", "vm_withdrawal"]);
-            command.args(["--", "--nocapture"]).env("PODIUM_PODS", cases.to_string());
-            command
-        },
+        program: Program::Test("vm_withdrawal", Variable::Cases("PODIUM_PODS")),
     },
     Campaign {
         name: "turnover",
         case: "five machines of which any two are off, each is destroyed, and then three at once",
         round: 1,
         share: 1,
-        command: |image, _, _| machines(image, &["run", "--example", "turnover"]),
+        program: Program::Example("turnover"),
     },
     Campaign {
         name: "rollout",
         case: "three machines that go to the next version, under clients of the API and of a Service",
         round: 1,
         share: 1,
-        command: |image, _, _| machines(image, &["run", "--example", "upgrade"]),
+        program: Program::Example("upgrade"),
+    },
+    Campaign {
+        name: "setbacks",
+        case: "in turn: an upgrade whose leader loses its power at each step, and a bad version that is offered to five machines",
+        round: 1,
+        share: 1,
+        program: Program::Numbered("setbacks"),
     },
     Campaign {
         name: "faults",
         case: "a machine that tries a version which does not serve, for one of fourteen reasons",
-        round: 1,
+        round: 7,
         share: 2,
-        command: |image, first, cases| numbered(image, "faults", first, cases),
+        program: Program::Numbered("faults"),
     },
     Campaign {
         name: "upgrade-cuts",
         case: "an upgrade that is cut off after one of its writes or flushes",
         round: 500,
         share: 2,
-        command: |image, first, cases| numbered(image, "upgrade-cuts", first, cases),
+        program: Program::Numbered("upgrade-cuts"),
     },
     Campaign {
         name: "attack",
         case: "three machines, and pods that take all they can get",
         round: 1,
         share: 1,
-        command: |image, _, _| machines(image, &["run", "--example", "attack"]),
+        program: Program::Example("attack"),
     },
     Campaign {
         name: "clients",
         case: "all that kubectl of four versions, helm of two, and programs in three languages do in their first hour",
         round: 1,
         share: 1,
-        command: |image, _, _| machines(image, &["run", "--example", "clients"]),
+        program: Program::Example("clients"),
+    },
+    Campaign {
+        name: "operators",
+        case: "an operator made with kopf and one made with kube, in pods, while the leader dies and their machine is drained",
+        round: 1,
+        share: 1,
+        program: Program::Example("operators"),
     },
     Campaign {
         name: "fuzz",
-        case: "half an hour of processor time for one of the parsers of bytes from outside",
+        case: "a minute of libFuzzer for one of the fifteen parsers of bytes from outside, each in its turn",
         round: 1,
         share: 2,
-        command: |_, first, _| {
-            let mut command = Command::new("make");
-            command.args(["fuzz", "MINUTES=15"]).arg(format!("SEED={first}"));
-            command
-        },
+        program: Program::Fuzzer,
     },
 ];
-
-fn simulator(mode: &str, first: u64, cases: u64) -> Command {
-    let mut command = cargo(&["run", "--package", "podium-sim", "--", mode]);
-    command.args(["--first", &first.to_string(), "--seeds", &cases.to_string()]);
-    command
-}
-
-/// Seeds of one load alone.
-fn load(name: &str, first: u64, cases: u64) -> Command {
-    let mut command = simulator("run", first, cases);
-    command.args(["--load", name]);
-    command
-}
-
-/// What boots the image.
-fn machines(image: &Path, words: &[&str]) -> Command {
-    let mut command = cargo(&[words, &["--package", "podium-qemu-tests"]].concat());
-    command.env("PODIUM_IMAGE", image);
-    command
-}
-
-/// An example that is told where to begin.
-fn numbered(image: &Path, name: &str, first: u64, cases: u64) -> Command {
-    let mut command = machines(image, &["run", "--example", name]);
-    command.args(["--", "--first", &first.to_string(), "--cases", &cases.to_string()]);
-    command
-}
-
-fn cargo(words: &[&str]) -> Command {
-    let mut command = Command::new("cargo");
-    command.arg(words[0]).args(["--release", "--locked", "--quiet"]).args(&words[1..]);
-    command
-}
 
 /// Goes on with the campaigns for an hour.
 #[derive(Parser)]
 struct Arguments {
-    /// For how long; a round that has begun is finished.
+    /// For how long; a round that has begun is finished, so 0 is one round.
     #[arg(long, default_value_t = 60)]
     minutes: u64,
     /// Only these campaigns.
     #[arg(long, value_delimiter = ',', value_parser = CAMPAIGNS.map(|it| it.name))]
     only: Vec<String>,
-    /// The image's folder.
-    #[arg(long)]
-    image: PathBuf,
+    #[command(flatten)]
+    built: Built,
     /// Where it is written how far the campaigns are.
     #[arg(long, default_value = "docs/campaigns.json")]
     progress: PathBuf,
@@ -192,24 +164,28 @@ struct Arguments {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let began = Instant::now();
-    let mut progress = Progress::read(&arguments.progress)?;
     let mut spent = CAMPAIGNS.map(|_| Duration::ZERO);
     let mut found = 0;
-    while began.elapsed() < Duration::from_secs(arguments.minutes * 60) {
+    loop {
         let chosen = (0..CAMPAIGNS.len())
             .filter(|at| arguments.only.is_empty() || is_named(&arguments.only, *at))
             .min_by_key(|at| spent[*at] / CAMPAIGNS[*at].share)
             .context("no campaign is left")?;
         let campaign = &CAMPAIGNS[chosen];
-        let of = progress.of(campaign.name);
-        let (first, round) = (of.next, Instant::now());
+        let first = Progress::read(&arguments.progress)?.of(campaign.name).next;
+        let round = Instant::now();
         println!("==== {}: {} cases from {first} on", campaign.name, campaign.round);
         let finding = run(&arguments, campaign, first)?;
         spent[chosen] += round.elapsed();
         found += usize::from(finding.is_some());
-        of.advance(campaign.round, round.elapsed(), finding);
+        let _alone = debian::alone(&project().join(".podium/campaigns"))?;
+        let mut progress = Progress::read(&arguments.progress)?;
+        progress.of(campaign.name).advance(campaign.round, round.elapsed(), finding);
         progress.write(&arguments.progress)?;
-        podium_qemu_tests::page::fill(&arguments.page, "campaigns", &table(&mut progress))?;
+        page::fill(&arguments.page, "campaigns", &table(&mut progress))?;
+        if began.elapsed() >= Duration::from_secs(arguments.minutes * 60) {
+            break;
+        }
     }
     println!("{found} rounds found something: {}", arguments.page.display());
     Ok(if found == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -221,8 +197,8 @@ fn is_named(names: &[String], campaign: usize) -> bool {
 
 /// One round; what it found, if it found something.
 fn run(arguments: &Arguments, campaign: &Campaign, first: u64) -> anyhow::Result<Option<Finding>> {
-    let mut command = (campaign.command)(&arguments.image, first, campaign.round);
-    let mut child = command.stdout(Stdio::piped()).spawn().context("start cargo")?;
+    let mut command = campaign.program.command(&arguments.built, first, campaign.round)?;
+    let mut child = command.stdout(Stdio::piped()).spawn().context(campaign.name)?;
     let output = child.stdout.take().context("its output is piped")?;
     let mut said = Vec::new();
     for line in BufReader::new(output).lines() {

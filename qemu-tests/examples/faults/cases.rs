@@ -11,7 +11,7 @@ pub(crate) struct Case {
     /// What is wrong with it.
     pub(crate) name: &'static str,
     pub(crate) make: fn(&Original) -> anyhow::Result<Change>,
-    /// How often it is tried. Three times is the rule; what takes ten minutes is tried once.
+    /// How often it is tried. Three times is the rule; what takes minutes is tried once.
     pub(crate) tries: u16,
     /// Words of the reason that the machine keeps.
     pub(crate) why: &'static str,

@@ -2,15 +2,16 @@
 //! minutes after the last try, has what was written, and says why.
 //!
 //! They are made from the image under test ([`podium_image::derive`]), and put into the other slot behind all checks, while the machine
-//! is off. The two minutes are those of a real machine ([`Cluster::patient`]). `make campaign ONLY=faults` tries one after the other;
+//! is off. The two minutes are those of a real machine ([`Cluster::patient`]). `make campaign ONLY=faults` tries them all;
 //! `vm_slots` shows three of them at every change.
 
 mod cases;
 
-use std::fmt::Write as _;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use cases::{Around, CASES, Case};
 use clap::Parser;
 use podium_init::slots::Tries;
@@ -26,6 +27,8 @@ use serde_json::{Value, json};
 const LIMIT: Duration = Duration::from_secs(120);
 /// How long a version may take to be given up: the time that it has, and the way there and back.
 const TRY: Duration = Duration::from_secs(120 + 60);
+/// Most of the time a machine waits for its deadline.
+const SIDE_BY_SIDE: usize = 2;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const WRITTEN: &str = "before-the-upgrade";
 
@@ -51,42 +54,46 @@ struct Outcome {
 fn main() -> anyhow::Result<()> {
     let Arguments { first, cases } = Arguments::parse();
     let original = Original::read(&OsImage::open(&image()?)?)?;
-    let (mut table, mut failed) = (String::new(), 0);
-    for number in first..first + cases {
-        let case = &CASES[number % CASES.len()];
-        let started = Instant::now();
-        println!("---- {}", case.name);
-        let mut cluster = Cluster::prepare(&options(case)?)?;
-        let outcome = falls_back(case, &original, &mut cluster);
-        let slower = cluster.accelerator().0.patience();
-        let told = match outcome {
-            Ok(Outcome { why, back }) => {
-                let back = back.as_secs_f64();
-                format!("{} | {why} | {back:.0} s | {:.0} s", case.tries, back / f64::from(slower))
-            }
-            Err(error) => {
-                failed += 1;
-                println!("{error:#}\n{}", cluster.consoles());
-                println!("to repeat it: --example faults -- --first {number} --cases 1");
-                format!("{} | **{}** | |", case.tries, error.root_cause())
-            }
-        };
-        println!("{told}, after {:.0} s in all", started.elapsed().as_secs_f64());
-        writeln!(table, "| {} | {told} |", case.name)?;
-    }
-    println!("\n| the version | tries | why it does not run | back after | of a real machine |");
-    println!("|---|---|---|---|---|\n{table}");
+    let numbers = Mutex::new((first..first + cases).map(|number| number % CASES.len()));
+    let next = || numbers.lock().ok()?.next();
+    let failed = AtomicUsize::new(0);
+    println!("| the version | tries | why it does not run | Ready after |\n|---|---|---|---|");
+    std::thread::scope(|scope| {
+        for _ in 0..SIDE_BY_SIDE {
+            scope.spawn(|| {
+                for number in std::iter::from_fn(next) {
+                    if let Err(error) = try_case(number, &original) {
+                        failed.fetch_add(1, Ordering::Relaxed);
+                        println!("{}: {error:#}", CASES[number].name);
+                        println!("to repeat it: --example faults -- --first {number} --cases 1");
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner();
     ensure!(failed == 0, "{failed} of {cases} machines did not come back as they should");
     Ok(())
 }
 
+fn try_case(number: usize, original: &Original) -> anyhow::Result<()> {
+    let case = &CASES[number];
+    let mut cluster = Cluster::prepare(&options(case, &format!("faults-{number}"))?)?;
+    let Outcome { why, back } =
+        falls_back(case, original, &mut cluster).with_context(|| cluster.consoles())?;
+    println!("| {} | {} | {why} | {} s |", case.name, case.tries, back.as_secs());
+    Ok(())
+}
+
 /// One machine; a second one that leads it, if it is to be cut off from that.
-fn options(case: &Case) -> anyhow::Result<ClusterOptions> {
+fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
     let mut options = ClusterOptions {
         firmware: Firmware::Uefi,
         registry: false,
         panic_store: true,
-        ..blank("faults")?
+        // A machine that is alone waits for no messages: it has no more time than a real one.
+        adjust: |config| config.timings = None,
+        ..blank(name)?
     };
     if case.around == Around::CableIsCut {
         (options.machines, options.expect) = (2, Some(1));

@@ -10,7 +10,7 @@ use podium_qemu_tests::boot::{Firmware, OsImage};
 use podium_qemu_tests::disk::copy_sparse;
 use podium_qemu_tests::layout::Layout;
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, image, project};
-use podium_qemu_tests::versions::{MACHINES, Next, blessed};
+use podium_qemu_tests::versions::Next;
 use podium_qemu_tests::vm::UEFI_VARIABLES;
 use podium_qemu_tests::volatile::Chance;
 use podium_qemu_tests::write_log::WriteLog;
@@ -163,7 +163,8 @@ fn make(image_digest: String) -> anyhow::Result<About> {
     let folder = options.layout.cluster().join("recording");
     fs::create_dir_all(&folder)?;
     let mut rig = Rig::boot(&options)?;
-    wait_until_blessed(&mut rig, None)?;
+    let image = OsImage::open(&image()?)?;
+    rig.wait_blessed(&image.version()?.to_string())?;
     let written = json!({"metadata": {"name": WRITTEN}, "data": {"word": WORD}});
     rig.cluster.api()?.session()?.request("POST", CONFIG_MAPS, &written)?.json()?;
     ensure!(rig.cluster.machine(0).shut_down(PATIENCE)?, "the power button does nothing");
@@ -173,22 +174,12 @@ fn make(image_digest: String) -> anyhow::Result<About> {
     rig.cluster.power_on()?;
     rig.cluster.wait_served(0, PATIENCE)?;
     let from = rig.cluster.machine(0).writes()?.entries().len();
-    let next = Next::after(&OsImage::open(&image()?)?)?;
+    let next = Next::after(&image)?;
     next.hand_over(&mut rig, 0)?;
     next.ask(&rig)?;
-    wait_until_blessed(&mut rig, Some(&next.version))?;
+    rig.wait_blessed(&next.version)?;
     rig.cluster.machine(0).take_writes(&folder.join("disk.raw"), &folder.join("log"))?;
     let about = About { image: image_digest, from, booted: BTreeMap::new() };
     write(&folder, &about)?;
     Ok(about)
-}
-
-/// Waits until the machine has blessed a version: this one, or any.
-fn wait_until_blessed(rig: &mut Rig, wanted: Option<&str>) -> anyhow::Result<()> {
-    rig.until("a version to be blessed", |rig| {
-        let machines = rig.list(MACHINES)?;
-        let version = machines.first().and_then(blessed);
-        let is_it = version.is_some() && wanted.is_none_or(|wanted| version == Some(wanted));
-        Ok(is_it.then_some(()))
-    })
 }

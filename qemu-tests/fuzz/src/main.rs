@@ -1,5 +1,5 @@
 //! libFuzzer's program for one of the parsers: `PODIUM_FUZZ` is its number, beyond the last one from the first again, and
-//! `PODIUM_FUZZ_SEEDS` an empty folder from which the fuzzer is told to begin.
+//! `PODIUM_FUZZ_SEEDS` the folder from which the fuzzer is told to begin.
 
 #![no_main]
 

@@ -2,7 +2,7 @@
 //!
 //! The libraries come from their registries by their own clients, once, and are kept in the rig's cache.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -66,13 +66,7 @@ impl Language {
                 program = Command::new(folder.join(node));
                 program.arg(module);
             }
-            Self::Rust => {
-                let mut build = Command::new("cargo");
-                build.args(["build", "--locked", "--quiet", "--manifest-path"]);
-                build.arg(files().join("kube/Cargo.toml")).arg("--target-dir").arg(&folder);
-                debian::run(build)?;
-                program = Command::new(folder.join("debug/kube-client"));
-            }
+            Self::Rust => program = Command::new(made_with_kube(cache, "client")?),
         }
         Ok(program)
     }
@@ -106,8 +100,21 @@ impl Language {
     }
 }
 
+/// Builds one of the programs of `kube/`, static as all of the project's.
+pub(super) fn made_with_kube(cache: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    let folder = std::path::absolute(cache.join("client-rust"))?;
+    let mut build = Command::new("cargo");
+    build.args(["build", "--locked", "--quiet", "--bin", name, "--target-dir"]).arg(&folder);
+    build.current_dir(files().join("kube"));
+    debian::run(build)?;
+    Ok(folder.join("x86_64-unknown-linux-gnu/debug").join(name))
+}
+
 /// Fills a folder that is not there yet: whole, or not at all.
-fn fetch(folder: &Path, fill: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(super) fn fetch(
+    folder: &Path,
+    fill: impl FnOnce(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     if folder.exists() {
         return Ok(());
     }
@@ -119,7 +126,7 @@ fn fetch(folder: &Path, fill: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyho
 }
 
 /// A package of PyPI, unpacked in a folder.
-fn wheel(folder: &Path, package: &str) -> anyhow::Result<()> {
+pub(super) fn wheel(folder: &Path, package: &str) -> anyhow::Result<()> {
     let mut install = Command::new("python3");
     install.args(["-m", "pip", "install", "--quiet", "--target"]).arg(folder).arg(package);
     debian::run(install).map(drop)

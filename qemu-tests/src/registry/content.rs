@@ -60,6 +60,18 @@ const NETCAT_PACKAGES: [&str; 4] = ["netcat-openbsd", "libbsd0", "libc6", "libmd
 /// busybox's ping cannot forbid fragments.
 const PING_PACKAGES: [&str; 5] = ["iputils-ping", "libc6", "libcap2", "libidn2-0", "libunistring2"];
 const IPERF_PACKAGES: [&str; 5] = ["iperf3", "libiperf0", "libsctp1", "libssl3", "libc6"];
+/// Python, and what its library loads for a client of HTTPS.
+const PYTHON_PACKAGES: [&str; 9] = [
+    "python3.11-minimal",
+    "libpython3.11-minimal",
+    "libpython3.11-stdlib",
+    "libc6",
+    "libexpat1",
+    "libffi8",
+    "libgcc-s1",
+    "libssl3",
+    "zlib1g",
+];
 
 /// All images of the rig.
 ///
@@ -111,6 +123,17 @@ pub fn ping(cache: &Path) -> anyhow::Result<Image> {
 /// A package cannot be had.
 pub fn iperf(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/iperf3", &IPERF_PACKAGES, ("usr/bin/iperf3", "usr/bin/iperf3"))
+}
+
+/// busybox, and Python, for scenarios: the rig does not load it by itself.
+///
+/// # Errors
+/// A package cannot be had.
+pub fn python(cache: &Path, name: &'static str) -> anyhow::Result<Image> {
+    let (program, library) = ("usr/bin/python3.11", "usr/lib/python3.11");
+    let image = busybox_with(cache, "python", &PYTHON_PACKAGES, (program, program))?;
+    let tree = debian::unpack(cache, "python", &PYTHON_PACKAGES)?;
+    Image { name, ..image }.with(library, &tree.join(library))
 }
 
 /// busybox, and one program of these packages with what it loads.
@@ -201,6 +224,24 @@ fn add_libraries(
 }
 
 impl Image {
+    /// With a file of the host at `path`, or a folder and all that is in it.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn with(mut self, path: &str, from: &Path) -> anyhow::Result<Self> {
+        if let Ok(to) = fs::read_link(from) {
+            self.nodes.insert(path.to_owned(), Node::Link { to: to.display().to_string() });
+        } else if from.is_dir() {
+            for entry in fs::read_dir(from)? {
+                let name = entry?.file_name();
+                self = self.with(&format!("{path}/{}", name.display()), &from.join(name))?;
+            }
+        } else {
+            self.nodes.insert(path.to_owned(), Node::File { from: from.to_owned(), mode: 0o755 });
+        }
+        Ok(self)
+    }
+
     /// Writes the image as an OCI layout into `folder`, which is replaced.
     ///
     /// # Errors

@@ -1,0 +1,78 @@
+//! What runs the cases of a campaign. All but the fuzzer are made of what the gate builds, so that a campaign's hour is not the compiler's.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::Context as _;
+use serde_json::Value;
+
+/// A program, and how it is told which cases to try.
+pub(crate) enum Program {
+    /// With these first words.
+    Simulator(&'static [&'static str]),
+    /// One of the gate's scenarios, which does more if it is told.
+    Test(&'static str, Variable),
+    /// An example that has one case.
+    Example(&'static str),
+    /// An example that takes `--first` and `--cases`.
+    Numbered(&'static str),
+    /// `make fuzz`.
+    Fuzzer,
+}
+
+/// The variable of the environment that a test reads, by what it holds.
+pub(crate) enum Variable {
+    First(&'static str),
+    Cases(&'static str),
+}
+
+/// What `make campaign` has built.
+#[derive(clap::Args)]
+pub(crate) struct Built {
+    /// The image's folder.
+    #[arg(long)]
+    image: PathBuf,
+    /// `podium-sim`.
+    #[arg(long)]
+    simulator: PathBuf,
+    /// What cargo has said while it built examples and tests (`--message-format json`).
+    #[arg(long)]
+    artifacts: PathBuf,
+}
+
+impl Program {
+    /// What puts so many cases to the proof, from the first on.
+    pub(crate) fn command(&self, built: &Built, first: u64, cases: u64) -> anyhow::Result<Command> {
+        let (first, cases) = (first.to_string(), cases.to_string());
+        let mut command = Command::new(match self {
+            Self::Simulator(_) => built.simulator.clone(),
+            Self::Test(name, _) | Self::Example(name) | Self::Numbered(name) => built.find(name)?,
+            Self::Fuzzer => "make".into(),
+        });
+        command.env("PODIUM_IMAGE", &built.image);
+        match self {
+            Self::Simulator(words) => {
+                command.args(*words).args(["--first", &first, "--seeds", &cases])
+            }
+            Self::Test(_, Variable::First(name)) => command.arg("--nocapture").env(name, first),
+            Self::Test(_, Variable::Cases(name)) => command.arg("--nocapture").env(name, cases),
+            Self::Example(_) => &mut command,
+            Self::Numbered(_) => command.args(["--first", &first, "--cases", &cases]),
+            Self::Fuzzer => {
+                command.args(["fuzz", &format!("SEED={first}"), &format!("MINUTES={cases}")])
+            }
+        };
+        Ok(command)
+    }
+}
+
+impl Built {
+    fn find(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let file = self.artifacts.display();
+        let said = std::fs::read_to_string(&self.artifacts).with_context(|| file.to_string())?;
+        let all = said.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let mut named = all.filter(|artifact| artifact["target"]["name"] == name);
+        let found = named.find_map(|artifact| artifact["executable"].as_str().map(PathBuf::from));
+        found.with_context(|| format!("{file} names no program {name}"))
+    }
+}
