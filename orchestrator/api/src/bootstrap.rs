@@ -48,6 +48,17 @@ pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Resul
         "spec": {"cidrs": [pipeline.config().service_cidr.to_string()]},
     });
     create(pipeline, &key, range).await?;
+    match ensure_service(pipeline, servers, port).await {
+        // Whoever may edit its namespace can stand in its way, and must not keep the cluster from being led by that.
+        Err(status) if matches!(status.code, 403 | 422) => {
+            tracing::error!("pods may not reach the API: {}", status.message);
+            Ok(())
+        }
+        done => done,
+    }
+}
+
+async fn ensure_service(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Result<(), Status> {
     let key = ObjectKey::new(resources::SERVICES, namespace::DEFAULT, SERVICE);
     create(pipeline, &key, service(pipeline, port)).await?;
     let key = ObjectKey::new(resources::ENDPOINT_SLICES, namespace::DEFAULT, SERVICE);

@@ -16,6 +16,7 @@ mod merge;
 mod owners;
 mod protobuf;
 mod tree;
+pub mod weight;
 mod zeros;
 
 use std::fmt;

@@ -15,6 +15,9 @@ use crate::auth::rbac::Roles;
 use crate::auth::{Attributes, Decision, Subject, may_everything};
 use crate::status::Status;
 
+/// Some 25,000 permissions; the role `admin` has a few hundred.
+const COMPARED_BYTES_MAX: usize = 8 << 20;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub struct NoEscalation {
@@ -100,6 +103,13 @@ impl NoEscalation {
         object: &Value,
         rules: &[PolicyRule],
     ) -> Result<(), Status> {
+        if rules.iter().map(rule::bytes_to_compare).fold(0, usize::saturating_add)
+            > COMPARED_BYTES_MAX
+        {
+            let why =
+                "rules: too many permissions to compare with those that are held; split the role";
+            return Err(Status::forbidden(&review.resource.names, object::name(object), why));
+        }
         let mut lacks: Vec<String> = self.lacks(review, rules).iter().map(rule::print).collect();
         if lacks.is_empty() {
             return Ok(());

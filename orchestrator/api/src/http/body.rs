@@ -4,10 +4,12 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
 use podium_types::Kind;
-use podium_types::schema::{ProtobufError, read_protobuf};
+use podium_types::schema::{ProtobufError, read_protobuf, weight};
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use serde_saphyr::options::DuplicateKeyPolicy;
 
+use super::limits::BODY_BYTES;
 use crate::patch::Patch;
 use crate::pipeline::{FieldValidation, Input};
 use crate::status::Status;
@@ -78,10 +80,7 @@ pub(super) fn applied(
         Ok(object) => return Ok((Input::Object(object), None)),
         Err(refused) => refused,
     };
-    let options = serde_saphyr::options! {
-        strict_booleans: true,
-        duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
-    };
+    let options = yaml_options(DuplicateKeyPolicy::LastWins);
     let Ok(object) = serde_saphyr::from_slice_with_options(body, options) else {
         return Err(refused);
     };
@@ -112,10 +111,44 @@ fn json_or_yaml(body: &Bytes) -> Result<Value, Status> {
     serde_json::from_slice(body).or_else(|_| yaml(body))
 }
 
-/// YAML 1.2: `y` and `on` are texts.
+/// YAML 1.2: `y` and `on` are texts. Aliases make no more of a body than it could have said without them; at most every second node is a map.
+fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
+    serde_saphyr::options! {
+        strict_booleans: true,
+        duplicate_keys: duplicate_keys,
+        budget: serde_saphyr::budget! {
+            max_nodes: 2 * weight::BYTES_MAX / weight::MAP_BYTES,
+            max_total_scalar_bytes: BODY_BYTES,
+        },
+    }
+}
+
 fn yaml(body: &Bytes) -> Result<Value, Status> {
-    let options = serde_saphyr::options! { strict_booleans: true };
+    let options = yaml_options(DuplicateKeyPolicy::Error);
     serde_saphyr::from_slice_with_options(body, options).map_err(|error| {
         Status::bad_request(format!("error decoding the body of the request: {error}"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_yaml_and_protobuf_do_not_become_huge_objects() {
+        let aliased =
+            |count| format!("- &a [{}]\n{}", "{a: b},".repeat(1000), "- *a\n".repeat(count));
+        assert!(yaml(&aliased(2).into()).is_ok());
+        assert!(yaml(&aliased(50).into()).is_err());
+
+        // So many empty items of `dryRun`, behind a length of three bytes.
+        let options = |length: u32| {
+            let digits = [length | 0x80, length >> 7 | 0x80, length >> 14].map(|digit| digit as u8);
+            let body =
+                [&b"k8s\0\x12"[..], &digits, &[0x2a, 0].repeat(length as usize / 2)].concat();
+            protobuf(&Kind::machinery("DeleteOptions"), &body.into())
+        };
+        assert!(options(20_000).is_ok());
+        assert!(options(1_000_000).is_err_and(|it| it.message.contains("too many parts")));
+    }
 }

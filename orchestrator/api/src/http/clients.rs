@@ -14,6 +14,7 @@ use podium_limits::{Place, Share, Shares, Strangers, source};
 use tokio::sync::oneshot;
 
 use super::limits::{Allowance, Limits, REQUEST_BYTES};
+use crate::auth::person::PEOPLE;
 use crate::auth::{MASTERS, User};
 
 /// Memory that a request has taken.
@@ -26,6 +27,7 @@ pub(super) struct Clients {
     strangers: Strangers<Closer>,
     strangers_memory: Shares<String>,
     users: Class,
+    people: Class,
     nodes: Class,
     administrators: Class,
 }
@@ -76,6 +78,7 @@ impl Clients {
             strangers: Strangers::new(limits.strangers.connections),
             strangers_memory: Shares::new(limits.strangers.memory_bytes),
             users: Class::new(limits.users),
+            people: Class::new(limits.people),
             nodes: Class::new(limits.nodes),
             administrators: Class::new(limits.administrators),
             limits,
@@ -138,6 +141,8 @@ impl Clients {
             Some(&self.administrators)
         } else if user.as_node().is_some() {
             Some(&self.nodes)
+        } else if user.is_in(PEOPLE) {
+            Some(&self.people)
         } else {
             Some(&self.users)
         }
@@ -199,6 +204,18 @@ mod tests {
         assert_eq!(enter(User::node("n1", None)), users + 1);
         assert_eq!(enter(User::admin()), users + 2);
         drop(strangers);
+    }
+
+    #[test]
+    fn pods_that_take_all_their_places_keep_no_person_out() {
+        let clients = Clients::new(Limits::default());
+        let enter = |name: String, group: &str| {
+            clients.place(&clients.known(User::authenticated(name, [group.to_owned()]))?)
+        };
+        let pods =
+            (0..).map_while(|number| enter(format!("pod-{number}"), "system:serviceaccounts"));
+        let _held: Vec<_> = pods.collect();
+        assert!(enter("anna".to_owned(), PEOPLE).is_some());
     }
 
     #[test]

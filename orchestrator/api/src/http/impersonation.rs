@@ -54,8 +54,9 @@ pub(super) async fn user_of<'a>(
 /// Whom the headers name; `None` if they name nobody.
 fn wanted(headers: &HeaderMap) -> Result<Option<User>, Status> {
     let all = |name: &str| -> Vec<String> {
-        let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-        values.map(str::to_owned).collect()
+        // None is passed over: the request would be made with the rights of who sends it.
+        let values = headers.get_all(name).iter();
+        values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
     };
     let mut extra = BTreeMap::new();
     for key in headers.keys() {
@@ -122,6 +123,8 @@ mod tests {
             (user.uid.as_deref(), &user.extra["acme.com/project"][..]),
             (Some("7"), &["x".to_owned()][..])
         );
+        let foreign = parse(&[("impersonate-user", "jürgen")]).expect("good headers");
+        assert_eq!(foreign.expect("a user").name, "jürgen");
         assert_eq!(parse(&[]), Ok(None));
         assert_eq!(parse(&[("impersonate-group", "a")]).map_err(|status| status.code), Err(400));
     }

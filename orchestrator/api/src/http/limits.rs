@@ -1,12 +1,13 @@
 //! How much of this server its clients may take: all numbers, and what they are reckoned from.
 //!
 //! A voter has to serve with 512 MiB, of which its store and the system take some 200. What all clients together can make it hold
-//! is below 140 MiB, and strangers can make it hold less than 21 of them:
+//! is below 160 MiB, and strangers can make it hold less than 21 of them:
 //!
 //! | who | connections | memory |
 //! |---|---|---|
 //! | strangers | 96, 24 from an address | 4 MiB, 1 MiB for an address, and their connections |
 //! | users | 192, 64 each | 32 MiB, 16 MiB each |
+//! | people | 192, 64 each | 24 MiB, 16 MiB each |
 //! | nodes | 192, 8 each | 32 MiB, 16 MiB each |
 //! | administrators | 192 | 64 MiB |
 //!
@@ -54,6 +55,8 @@ pub struct Limits {
     pub strangers: Allowance,
     /// Who has a certificate of the cluster or a token, and is none of the others.
     pub users: Allowance,
+    /// Those whom `podium user add` has let in: they are who stops a pod that takes all places of users.
+    pub people: Allowance,
     /// Nodes.
     pub nodes: Allowance,
     /// Who may do everything: there has to be a way in when everything else is used up.
@@ -118,6 +121,11 @@ impl Default for Limits {
                 memory_bytes: bounds(32 * MIB, 16 * MIB),
                 ..known
             },
+            people: Allowance {
+                connections: bounds(192, 64),
+                memory_bytes: bounds(24 * MIB, 16 * MIB),
+                ..known
+            },
             nodes: Allowance {
                 connections: bounds(192, 8),
                 memory_bytes: bounds(32 * MIB, 16 * MIB),
@@ -138,18 +146,18 @@ mod tests {
 
     #[test]
     fn whoever_may_write_can_send_the_largest_body() {
-        let Limits { users, nodes, administrators, .. } = Limits::default();
-        for class in [users, nodes, administrators] {
+        let Limits { users, people, nodes, administrators, .. } = Limits::default();
+        for class in [users, people, nodes, administrators] {
             assert!(class.memory_bytes.each >= BODY_BYTES * BODY_WEIGHT + REQUEST_BYTES);
         }
     }
 
     #[test]
     fn all_clients_together_leave_a_small_machine_its_memory() {
-        let Limits { strangers, users, nodes, administrators, .. } = Limits::default();
-        let all = [strangers, users, nodes, administrators];
+        let Limits { strangers, users, people, nodes, administrators, .. } = Limits::default();
+        let all = [strangers, users, people, nodes, administrators];
         let memory: usize = all.iter().map(|class| class.memory_bytes.all).sum();
-        assert!(memory < 140 * MIB, "{memory}");
+        assert!(memory < 160 * MIB, "{memory}");
         // A TLS session with its buffers takes some 100 kB at most.
         let heads = strangers.head_bytes as usize + 100 * 1024;
         let heads = heads + NEWCOMER_STREAMS as usize * REFUSED_STREAM_BYTES;

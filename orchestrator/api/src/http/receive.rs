@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
+use podium_types::schema::weight;
 use tokio::time::timeout;
 
 use super::clients::Memory;
@@ -59,7 +60,11 @@ async fn read(incoming: &mut Incoming, memory: &Memory) -> Result<Bytes, Status>
         }
         whole.extend_from_slice(&data);
     }
-    Ok(whole.freeze())
+    let structure = weight::of_json(&whole);
+    if structure > weight::BYTES_MAX {
+        return Err(Status::bad_request("the body of the request has too many parts"));
+    }
+    if memory.grow(structure) { Ok(whole.freeze()) } else { Err(Status::busy()) }
 }
 
 /// Reads what a client still sends, for so long, and keeps nothing of it.

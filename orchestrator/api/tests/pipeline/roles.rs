@@ -93,3 +93,16 @@ fn roles_and_bindings_have_the_shape_that_they_need() {
         assert!(told_of(moved).2.contains("cannot change roleRef"));
     });
 }
+
+#[test]
+fn who_takes_the_address_of_the_api_keeps_nobody_from_leading() {
+    block_on(async {
+        let world = World::new().await;
+        let own = ObjectKey::new(resources::SERVICES, "default", "kubernetes");
+        world.delete(&own, &DeleteOptions::default()).await.expect("deleted");
+        let spec = json!({"clusterIP": "10.96.0.1", "ports": [{"port": 443}]});
+        let other = json!({"metadata": {"name": "other", "namespace": "default"}, "spec": spec});
+        world.create(resources::SERVICES, other).await.expect("created");
+        lead_again(&world).await;
+    });
+}

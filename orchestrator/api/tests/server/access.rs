@@ -75,6 +75,10 @@ async fn nobody_gives_away_what_they_do_not_have() {
     let refused = r#"roles.rbac.authorization.k8s.io "spy" is forbidden: user "ada" (groups=["system:authenticated"]) is attempting to grant RBAC permissions not currently held:
 {APIGroups:[""], Resources:["nodes"], Verbs:["get" "list"]}"#;
     assert_eq!(try_it(&roles, &role("spy", "nodes")).await, (403, refused.to_owned()));
+    let many: Vec<String> = (0..20).map(|number| number.to_string()).collect();
+    let rule = json!({"verbs": many, "apiGroups": many, "resources": many, "resourceNames": many});
+    let (_, why) = try_it(&roles, &json!({"metadata": {"name": "vast"}, "rules": [rule]})).await;
+    assert!(why.contains("too many permissions"), "{why:.200}");
     assert_eq!(try_it(&bindings, &binding("edit", "bob")).await.0, 201);
     assert_eq!(try_it(&bindings, &binding("cluster-admin", "carl")).await.0, 403);
     let missing = r#"clusterrole.rbac.authorization.k8s.io "none" not found"#;

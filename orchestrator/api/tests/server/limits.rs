@@ -185,3 +185,13 @@ async fn who_has_too_much_under_way_is_told_when_to_come_back() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_body_that_would_be_a_huge_object_is_not_read() {
+    let server = server().await;
+    let body = json!({"kind": vec![json!({"": 0}); 30_000], "metadata": {"name": "many"}});
+    assert_eq!(server.call("POST", CONFIG_MAPS, &[], &body.to_string()).await.0, 400);
+    let quoted = json!({"metadata": {"name": "text"}, "data": {"a": body.to_string()}});
+    server.create(CONFIG_MAPS, &quoted).await;
+    server.stop().await;
+}

@@ -16,8 +16,8 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::Schema;
 use super::tree::{Field, Shape, Tree, Type};
+use super::{Schema, weight};
 use crate::kind::Kind;
 use crate::time;
 use wire::{Fields, Raw, Truncated};
@@ -91,7 +91,8 @@ pub fn read_protobuf(kind: &Kind, body: &[u8]) -> Result<Value, ProtobufError> {
         && (envelope.kind.is_empty() || envelope.kind == kind.name)
     {
         let tree = kind.schema.tree();
-        object = Reader { tree, depth: 0, unknown: 0 }.object(*index, envelope.message)?;
+        object = Reader { tree, depth: 0, unknown: 0, weight_bytes: 0 }
+            .object(*index, envelope.message)?;
     }
     for (name, text) in [("apiVersion", envelope.api_version), ("kind", envelope.kind)] {
         if !text.is_empty() {
@@ -136,9 +137,19 @@ struct Reader<'t> {
     depth: usize,
     /// How many unknown fields it has told of.
     unknown: usize,
+    weight_bytes: usize,
 }
 
 impl<'t> Reader<'t> {
+    /// Counts memory that is about to be taken.
+    fn weigh(&mut self, bytes: usize) -> Result<(), ProtobufError> {
+        self.weight_bytes += bytes;
+        if self.weight_bytes > weight::BYTES_MAX {
+            return Err(ProtobufError::new("the message has too many parts"));
+        }
+        Ok(())
+    }
+
     fn object(
         &mut self,
         index: usize,
@@ -147,6 +158,7 @@ impl<'t> Reader<'t> {
         if self.depth == DEEPEST {
             return Err(ProtobufError::new("the message is too deep"));
         }
+        self.weigh(weight::MAP_BYTES)?;
         self.depth += 1;
         let mut object = Map::new();
         self.fields(self.tree.ty(index), 0, message, &mut object)?;
@@ -197,6 +209,7 @@ impl<'t> Reader<'t> {
                 match (&**shape, raw) {
                     (Shape::Int32 | Shape::Int64, Raw::Bytes(packed)) => {
                         for number in wire::packed(packed) {
+                            self.weigh(weight::ITEM_BYTES)?;
                             list.push(number?.cast_signed().into());
                         }
                     }
@@ -205,6 +218,7 @@ impl<'t> Reader<'t> {
             }
             Shape::Map(shape) => {
                 let Raw::Bytes(entry) = raw else { return Err(mismatch()) };
+                self.weigh(weight::ITEM_BYTES)?;
                 let key = text(part(entry, 1)?)?;
                 let value = match part(entry, 2)? {
                     Some(raw) => self.value(shape, raw).map_err(|error| error.within(&key))?,
@@ -228,6 +242,7 @@ impl<'t> Reader<'t> {
     }
 
     fn value(&mut self, shape: &'t Shape, raw: Raw<'_>) -> Result<Value, ProtobufError> {
+        self.weigh(weight::ITEM_BYTES)?;
         Ok(match (shape, raw) {
             (Shape::Bool, Raw::Number(number)) => (number != 0).into(),
             (Shape::Int32 | Shape::Int64, Raw::Number(number)) => number.cast_signed().into(),
@@ -243,7 +258,12 @@ impl<'t> Reader<'t> {
                 None | Some(Raw::Number(0)) => number(part(message, 2)?)?.into(),
                 Some(_) => text(part(message, 3)?)?.into(),
             },
-            (Shape::Any, Raw::Bytes(message)) => read_json(message)?,
+            (Shape::Any, Raw::Bytes(message)) => {
+                if let Some(Raw::Bytes(json)) = part(message, 1)? {
+                    self.weigh(weight::of_json(json))?;
+                }
+                read_json(message)?
+            }
             (Shape::Object(index), Raw::Bytes(message)) => {
                 Value::Object(self.object(*index, message)?)
             }

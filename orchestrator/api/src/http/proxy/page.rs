@@ -18,6 +18,8 @@ use crate::http::reply::Body;
 const TAG_BYTES_MAX: usize = 16 * 1024;
 /// What is unpacked at once: it can become a thousand times as much.
 const PACKED_BYTES: usize = 256;
+/// What one piece may become, while its thread does nothing else. Honest pages grow tenfold, and pieces have some 100 kB.
+const UNPACKED_BYTES_MAX: usize = 8 << 20;
 /// Attributes that hold an address, whatever they stand at.
 const ADDRESSES: [&str; 15] = [
     "action",
@@ -77,6 +79,7 @@ pub(super) fn rewritten(body: Body, links: Links, coding: Coding) -> Body {
     let pieces = stream::unfold(passing, |passing| async move {
         let (mut body, mut passing) = passing?;
         loop {
+            tokio::task::yield_now().await;
             let piece = match body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => passing.piece(&data),
@@ -108,9 +111,14 @@ impl Passing {
     fn piece(&mut self, piece: &[u8]) -> io::Result<Vec<u8>> {
         let Coding::Gzip(coding) = &mut self.coding else { return Ok(self.page.piece(piece)) };
         let Gzip { unpack, pack } = &mut **coding;
+        let mut unpacked_bytes = 0;
         for part in piece.chunks(PACKED_BYTES) {
             unpack.write_all(part)?;
             unpack.flush()?;
+            unpacked_bytes += unpack.get_ref().len();
+            if unpacked_bytes > UNPACKED_BYTES_MAX {
+                return Err(io::Error::other("the page unpacks to too much"));
+            }
             pack.write_all(&self.page.piece(&take(unpack.get_mut())))?;
         }
         Ok(take(pack.get_mut()))
@@ -196,7 +204,8 @@ impl Page {
                 self.tag(&rest[..tag.end], &tag, out);
                 tag.end
             }
-            None if rest.len() > TAG_BYTES_MAX => write(out, 1),
+            // All of it: to look again behind each `<` would take the square of its length.
+            None if rest.len() > TAG_BYTES_MAX => write(out, rest.len()),
             None => 0,
         }
     }
@@ -338,7 +347,7 @@ mod tests {
     #[test]
     fn what_never_ends_is_not_kept_for_ever() {
         let mut page = page();
-        let endless = format!("<a title=\"{}", "x".repeat(TAG_BYTES_MAX));
+        let endless = format!("<a title=\"{}", "<a".repeat(TAG_BYTES_MAX));
         assert_eq!(page.piece(endless.as_bytes()), endless.as_bytes());
         assert_eq!(page.kept, b"");
     }

@@ -113,6 +113,18 @@ fn includes_path(of: &str, path: &str) -> bool {
     of == path || of.ends_with(ALL) && path.starts_with(of.trim_end_matches(ALL))
 }
 
+/// At most so much memory takes [`missing`] for this rule: it is the product of its lists.
+#[must_use]
+pub fn bytes_to_compare(rule: &PolicyRule) -> usize {
+    let parts = [&rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls];
+    let (mut atoms, mut each) = (1_usize, 2 * size_of::<PolicyRule>());
+    for part in parts.into_iter().map(listed).chain([rule.verbs.as_slice()]) {
+        atoms = atoms.saturating_mul(part.len().max(1));
+        each += part.iter().map(String::len).max().unwrap_or_default();
+    }
+    atoms.saturating_mul(each)
+}
+
 /// The same rule in pieces of one verb on one thing.
 fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
     let one = |text: &String| Some(vec![text.clone()]);
