@@ -23,7 +23,7 @@ RUN_PACKAGES = ovmf qemu-system-x86 skopeo
 TEST_PACKAGES = busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
 
 # What each stage of `make test` may take: seconds on two processors, with nothing built before. One that needs more is a stage to
-# look at, not a number to raise. `lint` builds what the tests are, `image` what ships; the last two run at the same time.
+# look at, not a number to raise. `lint` builds what the tests are, `image` what ships; `unit` runs beside `image`, `vm` beside `spare`.
 BUDGET_lint = 780
 BUDGET_unit = 240
 BUDGET_image = 780
@@ -56,7 +56,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image test lint unit sim loss simulator sim-all loss-all planted deny vm vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
+.PHONY: help up down image test lint unit sim loss simulator sim-all loss-all planted deny vm unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME))"
 	@echo "make down    shut it down"
@@ -93,11 +93,16 @@ test-deps: run-deps
 test: test-deps
 	@rm -f $(STAGES)
 	$(call stage,lint,$(MAKE) --no-print-directory lint)
-	$(call stage,unit,$(MAKE) --no-print-directory unit)
-	$(call stage,image,$(MAKE) --no-print-directory simulator image)
+	@$(MAKE) --no-print-directory --jobs=2 unit-stage image-stage
 	@$(MAKE) --no-print-directory --jobs=2 --keep-going vm-stage spare-stage; code=$$?; cat $(STAGES); exit $$code
 
-# An emulated machine mostly waits: what only computes, and has no time to keep, has what the machines leave of the processors.
+# Tests often wait: what only computes, and has no time to keep, has what they leave of the processors.
+unit-stage:
+	$(call stage,unit,$(MAKE) --no-print-directory unit)
+
+image-stage:
+	$(call stage,image,nice -n 19 $(MAKE) --no-print-directory --jobs=1 simulator image)
+
 vm-stage:
 	$(call stage,vm,$(MAKE) --no-print-directory vm)
 
@@ -111,8 +116,11 @@ lint: test-deps
 	$(CLIPPY) cargo test $(TESTS) --no-run
 
 # Licences, sources and known holes of what is linked.
+# Debian has no package of the checker; conda-forge has, and compiling it takes minutes.
+deny: export PATH := $(PATH):$(abspath .podium/cache/deny/bin)
 deny:
-	@command -v cargo-deny >/dev/null || cargo install --locked --debug cargo-deny
+	@command -v cargo-deny >/dev/null || micromamba create -qy -p $(abspath .podium/cache/deny) -c conda-forge cargo-deny 2>/dev/null || \
+	cargo install --locked --debug cargo-deny
 	cargo deny --offline --locked check bans licenses sources
 	@# The advisory database is checked where this machine has a copy of it.
 	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi

@@ -219,12 +219,15 @@ impl Rig {
         let started = Instant::now();
         let mut last = None;
         while started.elapsed() < PATIENCE {
+            let looked = Instant::now();
             match look(self) {
                 Ok(Some(found)) => return Ok(found),
                 Ok(None) => last = None,
                 Err(error) => last = Some(error),
             }
-            std::thread::sleep(Duration::from_millis(200));
+            // Looking takes the processors of those who are waited for: the dearer it is, the rarer.
+            let pause = 2 * looked.elapsed();
+            std::thread::sleep(pause.clamp(Duration::from_millis(200), Duration::from_secs(1)));
         }
         match last {
             Some(error) => Err(error.context(format!("waited {PATIENCE:?} for {what}"))),
