@@ -41,8 +41,7 @@ STAGES = .podium/stages
 # What the image ships, and every test there is. Cargo chooses a dependency's features by what is built together, so whatever names
 # these sets finds the crates of the stage before it, and whatever names one crate builds them again.
 PROGRAMS = --release --locked -p podium -p podium-init -p podium-node -p podium-shim
-WORKSPACE = --workspace --locked --features podium-sim/planted-bugs
-TESTS = $(WORKSPACE) --lib --bins --tests --examples
+TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
 # Clippy is the compiler, and more: what it has looked at can be run, and is compiled once.
@@ -113,7 +112,7 @@ lint: test-deps
 	cargo fmt --all --check
 	@# The list of kinds names these files by a macro, so that cargo does not know them.
 	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/types/src/kinds/*.rs")
-	$(CLIPPY) cargo test $(TESTS) --no-run
+	$(CLIPPY) cargo build $(TESTS) --bins --examples
 
 # Licences, sources and known holes of what is linked.
 # Debian has no package of the checker; conda-forge has, and compiling it takes minutes.
@@ -170,7 +169,7 @@ bench: image test-deps
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
-	$(CLIPPY) cargo build $(WORKSPACE) --examples --test 'vm_*' --message-format json-render-diagnostics > .podium/artifacts.json
+	$(CLIPPY) cargo build $(TESTS) --examples --message-format json-render-diagnostics > .podium/artifacts.json
 	$(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
