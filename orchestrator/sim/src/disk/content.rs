@@ -91,6 +91,7 @@ impl Content {
     }
 }
 
+#[derive(Debug)]
 pub(super) enum Change {
     Write { offset: usize, bytes: Bytes },
     Reserve(usize),
