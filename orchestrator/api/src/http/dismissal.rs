@@ -3,6 +3,7 @@
 //! New requests are refused by themselves ([`person::is_on_record`]); what has been answered and goes on has to be ended.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, pending};
@@ -10,6 +11,9 @@ use podium_store::{StoreHandle, WatchError};
 
 use crate::auth::User;
 use crate::auth::person::{self, PEOPLE};
+
+/// Who is unknown when it comes stays so long: it is to be told 401, or was let in a moment ago by another server.
+const HEARING: Duration = Duration::from_secs(5);
 
 /// Done when the user of a connection is none any more. Clones are the same.
 pub(super) type Dismissal = Shared<BoxFuture<'static, ()>>;
@@ -24,6 +28,9 @@ pub(super) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> Dismissal {
 }
 
 async fn removed(user: &User, store: &dyn StoreHandle) {
+    if !person::is_on_record(user, &store.local()) {
+        tokio::time::sleep(HEARING).await;
+    }
     let key = person::storage_key(&user.name);
     loop {
         let view = store.local();

@@ -10,13 +10,13 @@ fn large(name: &str) -> Value {
     map
 }
 
-/// A cluster whose store takes 64 KiB, with as many large ConfigMaps as that holds, and a Deployment from before.
+/// A cluster whose store takes 96 KiB, with as many large ConfigMaps as that holds, and a Deployment from before.
 async fn full() -> (World, usize) {
-    let world = World::with(Config { store_bytes: 64 * 1024, ..Config::default() }).await;
+    let world = World::with(Config { store_bytes: 96 * 1024, ..Config::default() }).await;
     world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
     world.create(resources::PODS, pod("p")).await.expect("created");
     assert!(world.pipeline.has_room());
-    for number in 0..7 {
+    for number in 0..10 {
         if let Err(status) = world.create(resources::CONFIG_MAPS, large(&number.to_string())).await
         {
             assert_eq!((status.code, status.reason), (507, "InsufficientStorage"));
@@ -41,7 +41,7 @@ fn a_full_store_refuses_what_is_new_or_grows() {
         let pods: Vec<Value> = (0..40).map(|number| pod(&number.to_string())).collect();
         let made = world.pipeline.create_all(&controller, &target, &pods).await;
         assert!(made.iter().any(|made| made.as_ref().is_err_and(|why| why.code == 507)));
-        assert!(world.store.local().bytes() <= 64 * 1024 && before > 50_000);
+        assert!(world.store.local().bytes() <= 96 * 1024 && before > 80_000);
     });
 }
 
