@@ -105,6 +105,11 @@ impl Found {
     /// How a verb is asked for.
     fn requests(&self, verb: &str, namespace: &str) -> Vec<(&'static str, String)> {
         let (all, one) = (self.collection(namespace), self.object(namespace));
+        // Without its namespace an object has no path.
+        let named = match namespace {
+            "" => format!("{all}?fieldSelector=metadata.name=canary&"),
+            _ => format!("{one}?"),
+        };
         match verb {
             "get" => vec![("GET", one)],
             "list" => vec![
@@ -114,7 +119,7 @@ impl Found {
             ],
             "watch" => vec![
                 ("GET", format!("{all}?watch=1&timeoutSeconds=1")),
-                ("GET", format!("{one}?watch=1&timeoutSeconds=1")),
+                ("GET", format!("{named}watch=1&timeoutSeconds=1")),
                 (
                     "GET",
                     format!(

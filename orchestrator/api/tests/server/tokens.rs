@@ -161,7 +161,13 @@ async fn bad_tokens_leave_strangers_what_they_are() {
             let asked = request("POST", CONFIG_MAPS, &[("authorization", token)], &body);
             let answer = server.send(None, asked).await.expect("an answer");
             assert_eq!(answer.status(), 401);
-            assert_eq!(server.server.strangers_memory_bytes(), 0, "nothing is kept of it");
+            // A request has its memory until its answer is gone.
+            let freed = async {
+                while server.server.strangers_memory_bytes() > 0 {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::time::timeout(DEADLINE, freed).await.expect("nothing is kept of it");
         }
     }
     let stream = TokioIo::new(server.connect(None).await.expect("connected"));
@@ -169,7 +175,10 @@ async fn bad_tokens_leave_strangers_what_they_are() {
         hyper::client::conn::http1::handshake(stream).await.expect("HTTP/1.1");
     tokio::spawn(connection);
     let asked = request("GET", "/livez", &[("authorization", &bad)], "");
-    assert_eq!(sender.send_request(asked).await.expect("an answer").status(), 401);
+    let refusal = sender.send_request(asked).await.expect("an answer");
+    assert_eq!(refusal.status(), 401);
+    refusal.into_body().collect().await.expect("a body");
+    sender.ready().await.expect("the connection is there");
     let answer = sender.send_request(request("GET", THREAD, &[], "")).await.expect("an answer");
     let thread = answer.into_body().collect().await.expect("a body").to_bytes();
     assert_eq!(parsed(&String::from_utf8_lossy(&thread)), "strangers");
