@@ -3,11 +3,11 @@
 //! The programs are stand-ins (this test itself, which is as static as they are): what is shown here does not depend
 //! on what they do. Packages come from apt the first time and from the cache afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use podium_image::{Artifacts, BuildOptions, build, checksum};
+use podium_image::{Artifacts, BuildOptions, build};
 
 fn cache() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages")
@@ -69,18 +69,11 @@ fn two_builds_in_two_folders_are_equal_and_hold_three_executables() {
         (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let first = build_in(one.path());
     let second = build_in(two.path());
-    let sums = |artifacts: &Artifacts| -> BTreeMap<&str, String> {
-        [
-            ("uki", &artifacts.uki),
-            ("kernel", &artifacts.kernel),
-            ("initramfs", &artifacts.initramfs),
-            ("disk", &artifacts.disk),
-        ]
-        .into_iter()
-        .map(|(name, path)| (name, checksum(path).expect("readable")))
-        .collect()
-    };
-    assert_eq!(sums(&first), sums(&second));
+    let files = |it: &Artifacts| [&it.uki, &it.kernel, &it.initramfs, &it.disk].map(PathBuf::clone);
+    for (first, second) in files(&first).into_iter().zip(files(&second)) {
+        let compared = Command::new("cmp").args([&first, &second]).status().expect("cmp runs");
+        assert!(compared.success(), "{} differs", first.display());
+    }
 
     let entries = listing(&first.initramfs);
     let executables: BTreeSet<&str> = entries

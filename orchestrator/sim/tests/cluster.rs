@@ -1,4 +1,5 @@
-//! Whole runs: that they are repeatable, and that seeds which once failed do not fail again.
+//! Whole runs: that they are repeatable, and that seeds which once failed do not fail again. Seeds at large are for the optimised
+//! simulator: `make sim-all loss-all`.
 
 use podium_sim::cluster::Load;
 use podium_sim::{Mistakes, Options, Report, run};
@@ -19,12 +20,13 @@ fn holds(options: Options) -> Report {
 #[test]
 fn one_seed_twice_gives_one_trace_and_another_seed_another() {
     for load in [Load::Store, Load::Orchestrator, Load::Forming, Load::Voters, Load::Upgrade] {
-        let first = run(options(3, 250, load));
+        let first = holds(options(3, 250, load));
         let second = run(options(3, 250, load));
         assert_eq!(first.trace_hash, second.trace_hash, "{load:?}");
         assert_eq!(first.revisions, second.revisions, "{load:?}");
-        assert_ne!(first.trace_hash, run(options(4, 250, load)).trace_hash, "{load:?}");
     }
+    let trace = |seed| run(options(seed, 250, Load::Store)).trace_hash;
+    assert_ne!(trace(3), trace(4));
 }
 
 #[test]
@@ -67,28 +69,5 @@ fn damaged_snapshot_is_repaired_from_the_others() {
 fn blank_machines_form_one_cluster_or_say_why_not() {
     for seed in 1..9 {
         holds(options(seed, 0, Load::Forming));
-    }
-}
-
-#[test]
-fn cluster_outlives_its_voters() {
-    for seed in 1..4 {
-        let report = holds(options(seed, 1_500, Load::Voters));
-        assert!(report.revisions > 100, "{} transactions", report.revisions);
-    }
-}
-
-#[test]
-fn machines_end_on_one_version_whatever_was_asked_for() {
-    for seed in 1..4 {
-        let report = holds(options(seed, 1_500, Load::Upgrade));
-        assert!(report.revisions > 100, "{} transactions", report.revisions);
-    }
-}
-
-#[test]
-fn orchestrator_comes_to_rest_after_faults() {
-    for seed in 1..4 {
-        holds(options(seed, 400, Load::Orchestrator));
     }
 }

@@ -202,14 +202,16 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// Changes the members. What the leader says of them may be a moment old, and is refused then.
+/// Changes the members. What the leader says of them may be a moment old, and is refused then; so is all that is asked of a leader
+/// whom a majority has not answered lately.
 pub(crate) async fn change(leader: &TokioStore, change: MemberChange) {
     let begun = Instant::now();
     loop {
         let roll = leader.roll().expect("it leads");
         match leader.change(&roll, change.clone()).await {
             Ok(()) => return,
-            Err(StoreError::Membership { .. }) if begun.elapsed() < PATIENCE => {}
+            Err(StoreError::Membership { .. } | StoreError::NotLeader { .. })
+                if begun.elapsed() < PATIENCE => {}
             Err(error) => panic!("{change:?}: {error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
