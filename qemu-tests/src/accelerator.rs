@@ -48,16 +48,16 @@ impl Accelerator {
         }
     }
 
-    /// The host's processor, if that is what the machines see.
+    /// The processor that the machines see.
     #[must_use]
-    pub fn host_processor(self) -> Option<String> {
+    pub fn processor(self) -> Option<String> {
         match self {
             Self::Kvm => {
                 let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").ok()?;
                 let model = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
                 Some(model.split_once(':')?.1.trim().to_owned())
             }
-            Self::Tcg => None,
+            Self::Tcg => Some(EMULATED.to_owned()),
         }
     }
 

@@ -117,9 +117,8 @@ mod tests {
         let copy = state.extract("lib/podium", folder.path()).expect("extracted");
         assert_eq!(std::fs::read(copy.join("word")).expect("a file"), b"kept");
         assert!(state.extract("lib/absent", folder.path()).is_err());
-        // The first table of inodes.
-        let file = File::options().write(true).open(folder.path().join("state")).expect("a file");
-        file.write_all_at(&[0xAB; 64 << 10], 1 << 20).expect("written");
+        run(program("debugfs", &["-w", "-R", "clri lib/podium/word"], &state.file))
+            .expect("spoiled");
         assert!(state.check().is_err());
     }
 

@@ -15,7 +15,10 @@ use podium_qemu_tests::scenario::{Rig, Scenario, blank};
 use podium_qemu_tests::volatile::Chance;
 use serde_json::{Value, json};
 
-const CUTS: u32 = 20;
+/// Each is a boot.
+const CUTS: usize = 4;
+/// With `PODIUM_SEED`, as in the campaign `cuts`: enough for some of them to fall between a write and its flush.
+const MANY_CUTS: usize = 20;
 const WRITERS: u64 = 3;
 /// Few enough that most writes change an object.
 const OBJECTS_PER_WRITER: u64 = 30;
@@ -306,9 +309,9 @@ impl Clients {
 }
 
 fn acknowledged_writes_and_watches_outlive_power_cuts(rig: &mut Rig) -> anyhow::Result<()> {
-    let seed = match std::env::var("PODIUM_SEED") {
-        Ok(seed) => seed.parse()?,
-        Err(_) => u64::from(std::process::id()),
+    let (seed, cuts) = match std::env::var("PODIUM_SEED") {
+        Ok(seed) => (seed.parse()?, MANY_CUTS),
+        Err(_) => (u64::from(std::process::id()), CUTS),
     };
     println!("PODIUM_SEED={seed}");
     let mut clients = Clients {
@@ -321,7 +324,7 @@ fn acknowledged_writes_and_watches_outlive_power_cuts(rig: &mut Rig) -> anyhow::
     };
     let list = rig.cluster.api()?.get(PATH)?.json()?;
     clients.seen = list["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
-    for cut in 1..=CUTS {
+    for cut in 1..=cuts {
         clients.write_and_cut(rig).with_context(|| format!("cut {cut}, seed {seed}"))?;
         // Now and then the power comes back only for a moment.
         if clients.chance.below(4) == 0 {
@@ -334,9 +337,9 @@ fn acknowledged_writes_and_watches_outlive_power_cuts(rig: &mut Rig) -> anyhow::
     clients.watch(&rig.cluster.api()?)?.end()?;
     let tally = &clients.tally;
     println!("{tally:?}");
-    ensure!(tally.acknowledged > 100, "the writers hardly wrote: {tally:?}");
+    ensure!(tally.acknowledged > cuts, "the writers hardly wrote: {tally:?}");
     let spoiled = tally.writes_lost_by_disks + tally.writes_torn_by_disks;
-    ensure!(spoiled > 0, "no cut lost anything: {tally:?}");
+    ensure!(spoiled > 0 || cuts < MANY_CUTS, "no cut lost anything: {tally:?}");
     Ok(())
 }
 

@@ -50,7 +50,7 @@ pub const KUBECTL: &[Command] = &[
     ("get deployment web -o yaml --show-managed-fields", "operation: Apply"),
     ("rollout status deployment/web --timeout=300s", "successfully rolled out"),
     ("wait --for=condition=Available deployment/other --timeout=300s", "condition met"),
-    ("create poddisruptionbudget web --selector=app=web --min-available=1", "created"),
+    ("create poddisruptionbudget web --selector=app=web --max-unavailable=1", "created"),
     // Looking.
     ("get all", "deployment.apps/web"),
     ("get pods -A", "web-"),
@@ -71,7 +71,7 @@ pub const KUBECTL: &[Command] = &[
     ("get servicecidrs", "kubernetes"),
     ("describe configmap settings", "blue"),
     ("describe quota room", "pods"),
-    ("describe poddisruptionbudget web", "Min available"),
+    ("describe poddisruptionbudget web", "Max unavailable"),
     ("describe namespace NS", "Active"),
     ("logs deployment/web --tail=5", ""),
     ("logs -l app=web --prefix", ""),
@@ -116,7 +116,7 @@ pub const KUBECTL: &[Command] = &[
     ("taint node NODE NS=seen:PreferNoSchedule", "tainted"),
     ("taint node NODE NS-", "untainted"),
     ("cordon NODE", "cordoned"),
-    ("drain NODE --force --delete-emptydir-data --dry-run=server", "drained"),
+    ("drain NODE --force --delete-emptydir-data --dry-run=server --timeout=300s", "drained"),
     ("uncordon NODE", "uncordoned"),
     // The end.
     ("delete pod shell --grace-period=1", "deleted"),

@@ -20,7 +20,7 @@ pub(super) struct Needs {
     /// Another version may have other devices.
     qemu: String,
     pub(super) accelerator: Accelerator,
-    host_processor: Option<String>,
+    processor: Option<String>,
     /// PEM of the authority that the machines believe of the registry; without it there is none.
     pub(super) registry_authority: Option<String>,
 }
@@ -37,7 +37,7 @@ impl Needs {
             os_image: image.digest()?,
             qemu: qemu_version()?,
             accelerator,
-            host_processor: accelerator.host_processor(),
+            processor: accelerator.processor(),
             registry_authority: registry.map(authority).transpose()?,
         })
     }
@@ -61,9 +61,9 @@ impl Needs {
             bail!("its machines have booted another image than the one that is here");
         }
         ensure!(self.qemu == here.qemu, "it was saved by {}, and here is {}", self.qemu, here.qemu);
-        if self.host_processor != here.host_processor {
+        if self.processor != here.processor {
             let name = |it: &Option<String>| it.clone().unwrap_or_else(|| "another".to_owned());
-            let (saved, here) = (name(&self.host_processor), name(&here.host_processor));
+            let (saved, here) = (name(&self.processor), name(&here.processor));
             bail!("it was saved on the processor {saved}, and here is {here}");
         }
         if self.registry_authority != here.registry_authority {
@@ -83,7 +83,7 @@ mod tests {
             os_image: "one".to_owned(),
             qemu: "QEMU 7.2".to_owned(),
             accelerator: Accelerator::Kvm,
-            host_processor: Some("EPYC".to_owned()),
+            processor: Some("EPYC".to_owned()),
             registry_authority: None,
         };
         assert!(saved.compare(&saved).is_ok());
@@ -94,7 +94,7 @@ mod tests {
                 Needs { qemu: "QEMU 9".to_owned(), ..saved.clone() },
                 "by QEMU 7.2, and here is QEMU 9",
             ),
-            (Needs { host_processor: other("Xeon"), ..saved.clone() }, "EPYC, and here is Xeon"),
+            (Needs { processor: other("Xeon"), ..saved.clone() }, "EPYC, and here is Xeon"),
             (Needs { registry_authority: other("PEM"), ..saved.clone() }, "another registry"),
         ] {
             let error = saved.compare(&here).expect_err(words);
