@@ -8,7 +8,7 @@ mod effect;
 pub(crate) mod host;
 mod report;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::future::{Either, select};
 use podium_pod::resources::Resources;
-use podium_pod::{Answer, NodeCommand, NodePods, PodCommand, Settings};
+use podium_pod::{Answer, Dispatch, NodeCommand, NodePods, PodCommand, Settings};
 use podium_store::{Record, StoreHandle, Watch, WatchError, WatchEvent};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
@@ -39,6 +39,8 @@ pub(crate) struct Agent {
     node: NodePods,
     answers: mpsc::UnboundedSender<(String, Answer)>,
     reports: report::Reports,
+    /// The pods for which a serial command is under way.
+    building: BTreeSet<String>,
 }
 
 enum Happening {
@@ -53,7 +55,7 @@ pub(crate) async fn run(name: String, host: Host, store: SimStore, access: Acces
     let node = NodePods::new(settings, Resources::from(&host.allocatable()));
     let (answers, mut receiver) = mpsc::unbounded();
     let reports = report::Reports::new(access.clone());
-    let mut agent = Agent { name, host, access, node, answers, reports };
+    let mut agent = Agent { name, host, access, node, answers, reports, building: BTreeSet::new() };
     agent.register().await;
     loop {
         let Ok(mut watch) = agent.list(&store).await else { return };
@@ -63,6 +65,10 @@ pub(crate) async fn run(name: String, host: Host, store: SimStore, access: Acces
                 Happening::Watched(Err(WatchError::TooOld)) => break,
                 Happening::Watched(Err(WatchError::Closed)) => return,
                 Happening::Answered(uid, answer) => {
+                    if matches!(answer, Answer::Done(Dispatch::Serial)) {
+                        agent.building.remove(&uid);
+                    }
+
                     agent.decide(|node, now, out| node.hear(now, &uid, answer, out));
                 }
                 Happening::Woken => agent.decide(NodePods::tick),
@@ -142,7 +148,7 @@ impl Agent {
         }
     }
 
-    fn begin(&self, uid: &str, command: PodCommand) {
+    fn begin(&mut self, uid: &str, command: PodCommand) {
         let Some(pod) = self.node.get(uid).map(|lifecycle| lifecycle.pod().clone()) else { return };
         let name = |name: &Option<String>| name.clone().unwrap_or_default();
         let (namespace, name) = (name(&pod.metadata.namespace), name(&pod.metadata.name));
@@ -151,7 +157,12 @@ impl Agent {
             PodCommand::ReportStatus(status) => self.reports.status(&key, uid, *status),
             PodCommand::Record(occurrence) => self.reports.occurrence(&key, uid, occurrence),
             PodCommand::DeleteObject => self.reports.delete(&key, uid),
-            effect => effect::start(&self.host, &self.answers, pod, effect),
+            effect => {
+                if effect.dispatch() == Dispatch::Serial && !self.building.insert(uid.to_owned()) {
+                    self.host.accuse(format!("{effect:?} overtakes what is done for pod {uid}"));
+                }
+                effect::start(&self.host, &self.answers, pod, effect);
+            }
         }
     }
 }

@@ -109,7 +109,7 @@ fn contradiction(violation: &Violation) -> bool {
 }
 
 planted! {
-    acknowledge_before_sync: Store 3, lost;
+    acknowledge_before_sync: Store 1, lost;
     stale_read: Store 1, |violation| matches!(violation, Violation::Stale { .. });
     // A watcher without an event tells another history than the others.
     lost_watch_event: Store 1, |violation| {
@@ -148,11 +148,7 @@ planted! {
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
     forget_terminating_pods: Orchestrator 2, rule("m of CPU and its");
     first_table_speaks_for_all: Orchestrator 1, rule(" is told to end, and node ");
-    // A sandbox that is started late outlives the stop that overtook it.
-    build_out_of_order: Orchestrator 43, |violation| {
-        rule("while its sandbox is there")(violation)
-            || matches!(violation, Violation::Stuck(what) if what.contains("has a sandbox of pod"))
-    };
+    build_out_of_order: Orchestrator 1, rule(" overtakes what is done for pod ");
     release_unseen: Forming 8, rule(" had accepted ");
     // What was said and is not on the disk is taken back, or the disk cannot be read any more.
     accept_unsynced: Forming 1, |violation| {

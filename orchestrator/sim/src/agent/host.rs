@@ -259,7 +259,7 @@ impl Host {
         self.set_instance(uid, instance, InstanceState::Exited(exit.clone())).then_some(exit)
     }
 
-    fn accuse(&self, what: String) {
+    pub(super) fn accuse(&self, what: String) {
         self.cluster.ledger().accuse(Violation::Rule(what));
     }
 }
