@@ -34,7 +34,14 @@ struct Campaign {
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 15] = [
+const CAMPAIGNS: [Campaign; 16] = [
+    Campaign {
+        name: "long",
+        case: "all scenarios and planted bugs for which the gate has no time",
+        round: 1,
+        share: 3,
+        program: Program::Make("long"),
+    },
     Campaign {
         name: "seeds",
         case: "a simulated cluster that lives for ten minutes and more under faults",
@@ -138,7 +145,7 @@ const CAMPAIGNS: [Campaign; 15] = [
         case: "a minute of libFuzzer for one of the fifteen parsers of bytes from outside, each in its turn",
         round: 1,
         share: 2,
-        program: Program::Fuzzer,
+        program: Program::Make("fuzz"),
     },
 ];
 

@@ -16,8 +16,8 @@ pub(crate) enum Program {
     Example(&'static str),
     /// An example that takes `--first` and `--cases`.
     Numbered(&'static str),
-    /// `make fuzz`.
-    Fuzzer,
+    /// A target of the Makefile, which may read `SEED` and `MINUTES`.
+    Make(&'static str),
 }
 
 /// The variable of the environment that a test reads, by what it holds.
@@ -47,7 +47,7 @@ impl Program {
         let mut command = Command::new(match self {
             Self::Simulator(_) => built.simulator.clone(),
             Self::Test(name, _) | Self::Example(name) | Self::Numbered(name) => built.find(name)?,
-            Self::Fuzzer => "make".into(),
+            Self::Make(_) => "make".into(),
         });
         command.env("PODIUM_IMAGE", &built.image);
         match self {
@@ -58,8 +58,8 @@ impl Program {
             Self::Test(_, Variable::Cases(name)) => command.arg("--nocapture").env(name, cases),
             Self::Example(_) => &mut command,
             Self::Numbered(_) => command.args(["--first", &first, "--cases", &cases]),
-            Self::Fuzzer => {
-                command.args(["fuzz", &format!("SEED={first}"), &format!("MINUTES={cases}")])
+            Self::Make(target) => {
+                command.args([*target, &format!("SEED={first}"), &format!("MINUTES={cases}")])
             }
         };
         Ok(command)

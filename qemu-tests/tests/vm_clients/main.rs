@@ -47,7 +47,7 @@ fn a_proxy_leads_to_the_api(rig: &mut Rig) -> anyhow::Result<()> {
     let socket = folder.path().join("proxy");
     let _proxy = Listening::proxy(&rig.kubectl, &format!("--unix-socket={}", socket.display()))?;
     let mut stream = UnixStream::connect(&socket)?;
-    stream.write_all(b"GET /api HTTP/1.0\r\n\r\n")?;
+    stream.write_all(b"GET /api HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     ensure!(answer.contains("APIVersions"), "{answer}");
@@ -119,9 +119,16 @@ fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()
 
 #[test]
 fn a_new_users_first_hour() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 8] = [
+    let scenarios: [Scenario; 2] = [
         ("every command of kubectl", every_command_of_kubectl),
         ("a chart by both helms", a_chart_by_both_helms),
+    ];
+    Rig::thaw(&frozen("vm-clients")?, 1)?.run(&scenarios)
+}
+
+#[test]
+fn clients_reach_pods_and_pods_reach_the_api() -> anyhow::Result<()> {
+    let scenarios: [Scenario; 6] = [
         ("a proxy leads to the API", a_proxy_leads_to_the_api),
         ("ports of pods are reached", ports_of_pods_are_reached),
         ("a node port leads to its service", a_node_port_leads_to_its_service),
@@ -129,5 +136,5 @@ fn a_new_users_first_hour() -> anyhow::Result<()> {
         ("a pod asks the API as its account", a_pod_asks_the_api_as_its_account),
         ("an approved request becomes a certificate", an_approved_request_becomes_a_certificate),
     ];
-    Rig::thaw(&frozen("vm-clients")?, 1)?.run(&scenarios)
+    Rig::thaw(&frozen("vm-clients-ways")?, 1)?.run(&scenarios)
 }

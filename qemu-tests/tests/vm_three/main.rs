@@ -15,17 +15,30 @@ mod strangers;
 /// The machines.
 const ALL: [u16; 3] = [0, 1, 2];
 
+/// What the later parts find running is made by [`network`] and [`loss`].
+fn run(name: &str, parts: &[&[Scenario]]) -> anyhow::Result<()> {
+    let mut rig = Rig::thaw(&frozen(name)?, 3)?;
+    parts.iter().try_for_each(|scenarios| rig.run(scenarios))
+}
+
 #[test]
 fn three_machines_are_one_cluster() -> anyhow::Result<()> {
-    let mut rig = Rig::thaw(&frozen("vm-three")?, 3)?;
-    let parts: [&[Scenario]; 7] = [
-        &network::SCENARIOS,
-        &people::SCENARIOS,
-        &strangers::SCENARIOS,
-        &loss::SCENARIOS,
-        &history::SCENARIOS,
-        &power::SCENARIOS,
-        &disks::SCENARIOS,
-    ];
-    parts.into_iter().try_for_each(|scenarios| rig.run(scenarios))
+    run(
+        "vm-three",
+        &[&network::SCENARIOS, &people::SCENARIOS, &strangers::SCENARIOS, &loss::SCENARIOS],
+    )
+}
+
+#[test]
+fn three_machines_outlive_leaders_power_and_disks() -> anyhow::Result<()> {
+    run(
+        "vm-three-long",
+        &[
+            &network::SCENARIOS,
+            &loss::SCENARIOS,
+            &history::SCENARIOS,
+            &power::SCENARIOS,
+            &disks::SCENARIOS,
+        ],
+    )
 }
