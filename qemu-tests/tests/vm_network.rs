@@ -591,11 +591,12 @@ fn pods_have_their_files_and_their_network() -> anyhow::Result<()> {
             pod_and_node_reach_each_other_without_translation,
         ),
         ("services work from pod and node", services_work_from_pod_and_node),
+        ("a pod reaches its own service", a_pod_reaches_its_own_service),
+        // Behind that one: the server's log has these requests as from its own address.
         (
             "requests to the API are passed on to pods and to no loopback",
             requests_to_the_api_are_passed_on_to_pods_and_to_no_loopback,
         ),
-        ("a pod reaches its own service", a_pod_reaches_its_own_service),
         (
             "a service without endpoints refuses at once",
             a_service_without_endpoints_refuses_at_once,
