@@ -5,8 +5,8 @@ MEMORY ?= 512
 NAME ?= demo
 SEED ?= 1
 STEPS ?= 3000
-SEEDS ?= 300
-FRESH ?= 50
+SEEDS ?= 60
+FRESH ?= 6
 MINUTES ?= 60
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
@@ -44,6 +44,12 @@ PROGRAMS = --release --locked -p podium -p podium-init -p podium-node -p podium-
 TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
+# What `make long` runs and the gate does not: with these it does not end in 90 minutes on the slowest machines that it is run on.
+LONG = binary(vm_rig) + binary(vm_snapshot) + binary(vm_recovery) + test(=three_machines_outlive_leaders_power_and_disks) + \
+	test(=cut_links_and_dying_proposers_never_make_two) + test(=disks_with_foreign_data_are_left_alone) + \
+	test(=a_wrong_machine_config_is_named_on_the_console) + test(=torn_tail_kept) + test(=update_ignores_resource_version) + \
+	test(=replace_who_reboots) + test(=let_anybody_vote) + test(=take_two_voters) + test(=go_on_after_fallback) + \
+	test(=leave_cordoned) + test(=forget_what_was_before)
 # Clippy is the compiler, and more: what it has looked at can be run, and is compiled once.
 CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__
 
@@ -55,12 +61,13 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image test lint unit sim loss simulator sim-all loss-all planted deny vm unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
+.PHONY: help up down image test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME))"
 	@echo "make down    shut it down"
 	@echo "make image   build the OS image into $(IMAGE)"
 	@echo "make test    everything that CI checks"
+	@echo "make long    the scenarios, planted bugs and seeds that CI has no time for"
 	@echo "make campaign  look for mistakes for an hour (MINUTES=$(MINUTES))"
 	@echo "make bench   measure the figures of docs/benchmarks.md again"
 	@echo "make scale   the control plane under hollow nodes (NODES=1000 PODS=10000)"
@@ -112,7 +119,7 @@ lint: test-deps
 	cargo fmt --all --check
 	@# The list of kinds names these files by a macro, so that cargo does not know them.
 	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/types/src/kinds/*.rs")
-	$(CLIPPY) cargo build $(TESTS) --bins --examples
+	$(CLIPPY) cargo build $(TESTS) --examples
 
 # Licences, sources and known holes of what is linked.
 # Debian has no package of the checker; conda-forge has, and compiling it takes minutes.
@@ -150,7 +157,7 @@ loss-all: simulator
 
 # Mistakes that are made on purpose, each of which must be found. Only tests are built with them, and no program that ships.
 planted:
-	$(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(PLANTED)'
+	$(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '($(PLANTED)) - ($(LONG))'
 
 # The data path's own tests run on the shipped kernel, too: it has what the host's may lack.
 DATAPLANE_TESTS = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
@@ -159,13 +166,20 @@ DATAPLANE_TESTS = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format jso
 # The rig's own tests, and the scenarios that boot the image.
 vm: test-deps
 	PODIUM_DATAPLANE_TESTS=$(DATAPLANE_TESTS) PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
-	-E 'package(podium-qemu-tests)'
+	-E 'package(podium-qemu-tests) - ($(LONG))'
+
+# All that the gate has no time for, or only for less of.
+long: simulator image test-deps
+	PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + binary(vm_kills)'
+	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.
 bench: image test-deps
 	cargo build --release --locked -p podium-sim
-	cargo build --release --locked -p podium-qemu-tests -p podium-store --example bench --example bare_init --example commit_rate
-	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS))
+	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api \
+	--example serve --example bench --example bare_init --example commit_rate
+	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
+	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps

@@ -13,7 +13,8 @@ use podium_qemu_tests::terminal::Terminal;
 use serde_json::Value;
 
 /// How often the node program is killed.
-const NODE_KILLS: usize = 20;
+/// Unless `PODIUM_KILLS` asks for more, as `make long` does.
+const NODE_KILLS: usize = 5;
 
 const KILLER: &str = "
 apiVersion: v1
@@ -243,7 +244,8 @@ fn containers_outlive_the_node_program(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/writer", POD_LIMIT])?;
     let before = starts(rig)?;
     let mut killed = BTreeSet::new();
-    while killed.len() < NODE_KILLS {
+    let kills = std::env::var("PODIUM_KILLS").map_or(Ok(NODE_KILLS), |kills| kills.parse())?;
+    while killed.len() < kills {
         let node = rig.until("another node program", |rig| {
             ensure!(rig.cluster.api()?.get("/readyz")?.status == 200);
             let node = kill(rig, &["pidof", "node"])?.trim().to_owned();
@@ -257,7 +259,7 @@ fn containers_outlive_the_node_program(rig: &mut Rig) -> anyhow::Result<()> {
     ensure!(before == after, "containers were touched: {before:?} {after:?}");
     let count = no_line_is_missing(rig)?;
     rig.until("more lines", |rig| Ok((no_line_is_missing(rig)? > count).then_some(())))?;
-    println!("{count} lines through {NODE_KILLS} kills");
+    println!("{count} lines through {kills} kills");
     Ok(())
 }
 

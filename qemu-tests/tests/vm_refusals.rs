@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_init::config::LEVEL;
 use podium_init::os_image::{HEAD_BYTES, signed_line};
 use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::boot::Firmware;
@@ -133,7 +134,11 @@ fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str,
             "it is for another processor",
             says("architecture=amd64", "architecture=arm64")?,
         ),
-        ("config", "it does not read the config", says("\nconfig=1", "\nconfig=0")?),
+        (
+            "config",
+            "it does not read the config",
+            says(&format!("\nconfig={LEVEL}"), "\nconfig=0")?,
+        ),
         ("store", "it does not read the store", says("\nstore=2", "\nstore=1")?),
         ("drivers", "it has no driver for the disk", says("virtio_blk", "virtio_xyz")?),
         (

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-/// The gate tries those in front of it each time (`SEEDS` in the Makefile).
+/// The gate and `make long` try some of those in front of it (`SEEDS` in the Makefile).
 const FIRST: u64 = 1_001;
 /// What a finding keeps of the program's output: the lines that say how to repeat it, or its last words.
 const LINES_KEPT: usize = 6;
