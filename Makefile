@@ -7,6 +7,8 @@ SEED ?= 1
 STEPS ?= 3000
 SEEDS ?= 60
 FRESH ?= 6
+# With fewer, what is promised for 99 of 100 cases would be asked of all.
+LOSSES ?= 100
 MINUTES ?= 60
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
@@ -153,7 +155,7 @@ sim-all: simulator
 
 # Each of them is run for each of the guarantees.
 loss-all: simulator
-	$(RELEASE)/podium-sim loss --seeds $$(($(SEEDS) / 3)) --fresh $(FRESH)
+	$(RELEASE)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
 
 # Mistakes that are made on purpose, each of which must be found. Only tests are built with them, and no program that ships.
 planted:
