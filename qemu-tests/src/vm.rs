@@ -1,5 +1,7 @@
 //! One virtual machine.
 
+mod eraser;
+
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -211,7 +213,7 @@ impl Vm {
             copy_sparse(&self.disk(), &self.durable())?;
             std::fs::File::create(self.write_log())?;
         }
-        let mut command = self.qemu();
+        let mut command = self.qemu()?;
         command.stdin(Stdio::null());
         self.start(command)
     }
@@ -401,10 +403,17 @@ impl Vm {
         self.sockets.join(format!("{}.{name}", self.options.index))
     }
 
-    fn qemu(&self) -> Command {
+    fn qemu(&self) -> anyhow::Result<Command> {
         let mut command = Command::new(QEMU);
         command.args(self.arguments());
-        command
+        // It costs the host all of the machine's memory, so only those have it that are made to change versions.
+        if (self.options.firmware, self.options.accelerator) == (Firmware::Uefi, Accelerator::Tcg) {
+            let file = self.folder.join("eraser");
+            std::fs::write(&file, eraser::program(self.options.memory_mebibytes))
+                .context("write the machine's eraser")?;
+            command.arg("-device").arg(format!("loader,file={}", file.display()));
+        }
+        Ok(command)
     }
 
     fn arguments(&self) -> Vec<OsString> {

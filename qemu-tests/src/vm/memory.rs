@@ -53,7 +53,7 @@ impl Vm {
     /// It is on already, or QEMU does not start; QEMU's words are in the error.
     pub(crate) fn start_frozen(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_on(), "{} is on already", self.name());
-        let mut command = self.qemu();
+        let mut command = self.qemu()?;
         command.args(["-incoming", "fd:0"]).stdin(Stdio::piped());
         self.start(command)
     }
