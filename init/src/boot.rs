@@ -49,7 +49,7 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("kernel", phases::set_kernel_parameters),
     // Before files are made and certificates judged.
     Phase::new("clock", phases::set_clock),
-    // Before drivers are loaded that may hang.
+    // Before drivers are loaded that may hang. Up to here the alarm guards the boot.
     Phase::new("watchdog", phases::arm_watchdog),
     // What pods and their network need is loaded beside everything up to `modules`, on another processor if there is one.
     Phase::new("loader", phases::start_module_child),

@@ -16,7 +16,7 @@
 //!  modules         kernel modules                      release    which image, kernel and boot this is
 //!  boots · trial   versions, and whether this one stays
 //!  node · network  the two children that are kept running, by a supervisor each
-//!  record          the flight recorder: a third one
+//!  record          the flight recorder: a third one    alarm      what guards the boot until a watchdog does
 //!  control_socket  connections of other programs       shutdown   what comes when the machine shuts down
 //! ```
 //!
@@ -25,6 +25,7 @@
 //! the machine stays up with what works.
 
 mod active_config;
+mod alarm;
 mod boot;
 mod boots;
 mod console;
@@ -68,6 +69,7 @@ fn main() -> ExitCode {
 /// Process 1 must not return, so this does not.
 fn process_1() -> ! {
     shutdown::reboot_on_panic();
+    alarm::set();
     // Before the first child is started, so that the end of none is missed.
     let signals = event_loop::block_signals();
     let mut init = Init::new();

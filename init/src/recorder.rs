@@ -30,6 +30,8 @@ pub const FOLDER: &str = "/var/lib/podium/recorder";
 pub const COPIES: &str = "of";
 /// How many boots of its own a machine keeps: more than one bad upgrade takes.
 pub const BOOTS: usize = 10;
+/// With this code PID 1 ends if it hangs before a watchdog is armed, as programs do that `timeout` ends.
+pub const HUNG: u8 = 124;
 /// The kernel keeps some 10 KiB of each panic, and of a boot loop there may be several.
 const PANIC_BYTES: usize = 128 * 1024;
 /// A version, a kernel's release or an id is shorter.
@@ -106,7 +108,12 @@ impl Evidence {
 
 /// How a boot ended, in words. What came after an end in order came from what was booted then, and kept nothing itself.
 pub fn cause(evidence: &Evidence) -> String {
+    // The kernel tells the status as `wait` would.
+    let hung = format!("Attempted to kill init! exitcode={:#010x}", u32::from(HUNG) << 8);
     let reset = match (&evidence.panic, evidence.watchdog) {
+        (Some(panic), _) if *panic == hung => {
+            Some("init hung before it had armed the watchdog".to_owned())
+        }
         (Some(panic), _) => Some(format!("panic: {panic}")),
         (None, true) => Some("the watchdog reset it".to_owned()),
         (None, false) => None,

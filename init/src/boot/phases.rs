@@ -6,6 +6,7 @@ use podium_init::config::Network;
 use podium_init::protocol::{self, ClockSource, ConfigSource, StateStatus};
 
 use crate::active_config::ActiveConfig;
+use crate::alarm;
 use crate::console::{chain, say, uptime, warn};
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
@@ -61,6 +62,7 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
         failed.extend(modules.load_list(ModuleList::SoftGuard));
     }
     init.devices.watchdog = Watchdog::open(uptime());
+    alarm::cancel();
     let armed = match &init.devices.watchdog {
         Some(Watchdog { has_reset: true, .. }) => "armed; it has reset the machine",
         Some(_) if own => "armed",

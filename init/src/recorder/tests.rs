@@ -132,11 +132,18 @@ fn cause_of_a_boots_end_is_told_in_words() {
         "Panic#1 Part1\n<0>[    9.1] Kernel panic - not syncing: Fatal exception\n<0>[    9.2] more",
         false,
     );
+    let ended_with = |status: &str| {
+        let words =
+            format!("Kernel panic - not syncing: Attempted to kill init! exitcode={status}");
+        Evidence::found(&words, false)
+    };
     let watchdog = Evidence::found("", true);
     let table = [
         (end("upgrade to 0.2.0"), "upgrade to 0.2.0"),
         (end("not blessed: the API does not answer"), "not blessed: the API does not answer"),
         (panic.clone(), "panic: Fatal exception"),
+        (ended_with("0x00007c00"), "init hung before it had armed the watchdog"),
+        (ended_with("0x00000100"), "panic: Attempted to kill init! exitcode=0x00000100"),
         (watchdog.clone(), "the watchdog reset it"),
         (Evidence::found("<4>[    3.0] Oops: 0002", false), "power loss, or a reset from outside"),
         (Evidence::default(), "power loss, or a reset from outside"),
