@@ -1,4 +1,4 @@
-//! One section of a 64-bit little-endian ELF file, by name: all that a kernel module is asked for.
+//! Where things are in a 64-bit little-endian ELF file: a section by its name, and what a program has at an address.
 
 use std::ops::Range;
 
@@ -58,6 +58,19 @@ pub fn place(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
     Err(ElfError::NoSection(name.to_owned()))
 }
 
+/// Where in the file is what a program has at this address. Nowhere, if it begins as zeros.
+pub fn place_of_address(file: &[u8], address: u64) -> Option<usize> {
+    let table = usize::try_from(bytes::u64_le(file, 0x20).ok()?).ok()?;
+    let entry_bytes = usize::from(bytes::u16_le(file, 0x36).ok()?);
+    let count = usize::from(bytes::u16_le(file, 0x38).ok()?);
+    (0..count).find_map(|index| {
+        let segment = file.get(table.checked_add(index * entry_bytes)?..)?;
+        let [from, begins, length] = [0x08, 0x10, 0x20].map(|at| bytes::u64_le(segment, at).ok());
+        let inside = address.checked_sub(begins?).filter(|inside| Some(*inside) < length)?;
+        usize::try_from(from?.checked_add(inside)?).ok()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,6 +80,15 @@ mod tests {
         let program = std::fs::read(std::env::current_exe().expect("a path")).expect("readable");
         assert!(!section(&program, ".text").expect("code").is_empty());
         assert_eq!(section(&program, ".modinfo"), Err(ElfError::NoSection(".modinfo".to_owned())));
+    }
+
+    #[test]
+    fn this_test_program_begins_in_its_text() {
+        let program = std::fs::read(std::env::current_exe().expect("a path")).expect("readable");
+        let entry = bytes::u64_le(&program, 0x18).expect("an address");
+        let begins = place_of_address(&program, entry).expect("in the file");
+        assert!(place(&program, ".text").expect("code").contains(&begins));
+        assert_eq!(place_of_address(&program, u64::MAX), None);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Upgrades of a whole cluster that do not go smoothly: whoever leads loses its power at each step, or the version is bad. `make campaign
-//! ONLY=setbacks` runs them in turn; the simulator shows the same decisions for thousands of seeds.
+//! Upgrades of a whole cluster that do not go smoothly: the version is bad, whoever leads loses its power at each step, or a version
+//! was missed. `make campaign ONLY=setbacks` runs them in turn; the simulator shows the same decisions for thousands of seeds.
 
 use std::time::Duration;
 
@@ -14,13 +14,16 @@ use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, image};
 use podium_qemu_tests::versions::Next;
 
 /// With how many machines each.
-const CASES: [(u16, Scenario); 2] = [
+const CASES: [(u16, Scenario); 3] = [
     (5, ("a bad version reaches one machine of five", a_bad_version_reaches_one_machine)),
     (3, ("an upgrade whose leader dies at each step completes", the_leader_dies_at_each_step)),
+    (1, ("who leaves a version out keeps its data", a_version_is_left_out)),
 ];
 
 /// Of real machines.
 const LIMIT: Duration = Duration::from_secs(300);
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// Pods that take their time to leave, so that this is a step at which something can happen.
 const SLOW_TO_LEAVE: &str = "
@@ -97,6 +100,18 @@ fn the_leader_dies_at_each_step(rig: &mut Rig) -> anyhow::Result<()> {
     ensure!(unseen.is_empty(), "no leader has died at {unseen:?}");
     all_serve(rig, &next.version)?;
     rig.kubectl.run(&["rollout", "status", "deployment/slow", POD_LIMIT]).map(drop)
+}
+
+fn a_version_is_left_out(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: old}, data: {since: long}}")?;
+    let before = rig.list(CONFIG_MAPS)?;
+    let later = Next::second_after(&OsImage::open(&image()?)?)?;
+    later.hand_over(rig, 0)?;
+    later.ask(rig)?;
+    all_serve(rig, &later.version)?;
+    let after = rig.list(CONFIG_MAPS)?;
+    ensure!(before == after, "{before:?}\nbecame\n{after:?}");
+    Ok(())
 }
 
 fn first_version() -> anyhow::Result<String> {

@@ -48,7 +48,11 @@ impl Original {
     /// The version after this one.
     #[must_use]
     pub fn next(&self) -> OsVersion {
-        OsVersion { minor: self.version.minor + 1, ..self.version }
+        self.later(1)
+    }
+
+    fn later(&self, steps: u16) -> OsVersion {
+        OsVersion { minor: self.version.minor + steps, ..self.version }
     }
 
     /// The root file system that it has.
@@ -119,10 +123,23 @@ impl Next {
     /// As of [`Original::read`].
     pub fn changed(image: &OsImage, change: Change) -> anyhow::Result<Self> {
         let original = Original::read(image)?;
-        let image = original.derive(change)?;
+        Ok(Self::of(original.next(), original.derive(change)?))
+    }
+
+    /// The one after the next.
+    ///
+    /// # Errors
+    /// As of [`Original::read`].
+    pub fn second_after(image: &OsImage) -> anyhow::Result<Self> {
+        let original = Original::read(image)?;
+        let change = Change { version: original.later(2), ..Change::default() };
+        Ok(Self::of(change.version, derive::derive(&original.uki, &original.stub, &change)?))
+    }
+
+    fn of(version: OsVersion, image: Vec<u8>) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, &image);
         let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Self { version: original.next().to_string(), digest: format!("sha256:{digits}"), image })
+        Self { version: version.to_string(), digest: format!("sha256:{digits}"), image }
     }
 
     /// Gives it to a machine, which checks it and hands it on to the others.

@@ -4,6 +4,8 @@ use anyhow::Context as _;
 
 use crate::{bytes, elf};
 
+mod phases;
+
 /// Where a program is in memory, as linkers have it.
 const ADDRESS: u32 = 0x40_0000;
 /// The file's header, and that of its one segment.
@@ -15,6 +17,8 @@ const SOCKET: u32 = 41;
 const BIND: u32 = 49;
 const EXECVE: u32 = 59;
 const EXIT: u32 = 60;
+const FDATASYNC: u32 = 75;
+const SECCOMP: u32 = 317;
 
 /// Instructions that put a number into a register: that of the call, and those of its arguments.
 const EAX: u8 = 0xB8;
@@ -30,6 +34,17 @@ const SOCKET_ADDRESS_BYTES: u32 = 16;
 const INTERNET: u16 = 2;
 const DATAGRAMS: u32 = 2;
 
+/// `SECCOMP_SET_MODE_FILTER`, and what a filter may answer (linux/seccomp.h).
+const FILTER: u32 = 1;
+const KILL: u32 = 0x8000_0000;
+const ALLOW: u32 = 0x7FFF_0000;
+/// Instructions of a filter (linux/filter.h): take a word, skip unless it is this one, answer.
+const LOAD: u16 = 0x20;
+const IF_EQUAL: u16 = 0x15;
+const ANSWER: u16 = 0x06;
+/// `struct sock_fprog`.
+const FILTER_HEAD_BYTES: u32 = 16;
+
 /// What a signed driver ends with. One that ends otherwise has no signature, which the kernel notes and forgives.
 const SIGNED: &[u8] = b"~Module signature appended~\n";
 /// How a function of the kernel begins: ENDBR64, and a call of the tracer, whose place the loader fills in.
@@ -42,37 +57,81 @@ pub fn ends(code: u8) -> Vec<u8> {
 
 /// A program that does nothing, until a signal ends it.
 pub fn hangs() -> Vec<u8> {
-    program(&[call(PAUSE, &[]), FOR_EVER.to_vec()].concat(), &[])
+    program(&wait(), &[])
 }
 
 /// A program that takes a UDP port, answers nobody there, and goes on as the program at `path`.
 pub fn occupies(port: u16, path: &str) -> Vec<u8> {
-    let code = |data: u32| {
+    let mut address = [INTERNET.to_le_bytes(), port.to_be_bytes()].concat();
+    address.resize(number(SOCKET_ADDRESS_BYTES), 0);
+    let bind = |address: u32| {
         [
             call(SOCKET, &[INTERNET.into(), DATAGRAMS, 0]),
             // mov edi, eax: the socket.
             vec![0x89, 0xC7],
-            set(ESI, data),
+            set(ESI, address),
             set(EDX, SOCKET_ADDRESS_BYTES),
-            set(EAX, BIND),
-            SYSCALL.to_vec(),
+            call(BIND, &[]),
+        ]
+        .concat()
+    };
+    before(path, bind, |_| address.clone())
+}
+
+/// A program that goes on as the one at `path`, which dies when it has written something and wants it to last (`fdatasync`).
+pub fn dies_writing(path: &str) -> Vec<u8> {
+    let rule = |code: u16, skip: u8, value: u32| {
+        [code.to_le_bytes().as_slice(), &[0, skip], &value.to_le_bytes()].concat()
+    };
+    // The first word that a filter sees is the number of the call.
+    let rules = [
+        rule(LOAD, 0, 0),
+        rule(IF_EQUAL, 1, FDATASYNC),
+        rule(ANSWER, 0, KILL),
+        rule(ANSWER, 0, ALLOW),
+    ];
+    let filter = |at: u32| {
+        let head = [rules.len() as u64, u64::from(at + FILTER_HEAD_BYTES)].map(u64::to_le_bytes);
+        [head.concat(), rules.concat()].concat()
+    };
+    before(path, |filter| call(SECCOMP, &[FILTER, 0, filter]), filter)
+}
+
+/// A program that does something and goes on as the one at `path`. Code and data are told where the data lie, which must change the length
+/// of neither.
+fn before(path: &str, code: impl Fn(u32) -> Vec<u8>, data: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
+    let all = |at: u32| {
+        [
+            code(at),
             // Arguments and environment are handed on as they came, on the stack, behind the number of arguments:
             // mov rcx, [rsp]; lea rsi, [rsp+8]; lea rdx, [rsp+rcx*8+16]
             vec![0x48, 0x8B, 0x0C, 0x24, 0x48, 0x8D, 0x74, 0x24, 8, 0x48, 0x8D, 0x54, 0xCC, 16],
-            set(EDI, data + SOCKET_ADDRESS_BYTES),
-            set(EAX, EXECVE),
-            SYSCALL.to_vec(),
+            call(EXECVE, &[at + length(&data(at))]),
             call(EXIT, &[1]),
         ]
         .concat()
     };
-    let mut data = [INTERNET.to_le_bytes(), port.to_be_bytes()].concat();
-    data.resize(number(SOCKET_ADDRESS_BYTES), 0);
-    data.extend_from_slice(path.as_bytes());
-    data.push(0);
-    // Where the data are changes no instruction's length.
-    let at = ADDRESS + HEADERS_BYTES + length(&code(0));
-    program(&code(at), &data)
+    let at = ADDRESS + HEADERS_BYTES + length(&all(0));
+    program(&all(at), &[data(at).as_slice(), path.as_bytes(), &[0]].concat())
+}
+
+/// `init`, but it never comes back from a phase of the boot.
+///
+/// # Errors
+/// It has no such phase.
+pub fn hanging_phase(init: &[u8], name: &str) -> anyhow::Result<Vec<u8>> {
+    let phase = phases::of(init)?.into_iter().find(|phase| phase.name == name);
+    let mut init = init.to_vec();
+    bytes::put(&mut init, phase.with_context(|| format!("no phase {name}"))?.code, &wait())?;
+    Ok(init)
+}
+
+/// The names of the phases of a boot, in the order in which `init` has them.
+///
+/// # Errors
+/// It is another program.
+pub fn phases_of(init: &[u8]) -> anyhow::Result<Vec<String>> {
+    Ok(phases::of(init)?.into_iter().map(|phase| phase.name).collect())
 }
 
 /// A driver that never comes back from being loaded, and keeps a processor. `driver`: the kernel's own, whose first function is called
@@ -88,6 +147,11 @@ pub fn hanging_driver(driver: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut driver = driver.strip_suffix(SIGNED).unwrap_or(driver).to_vec();
     bytes::put(&mut driver, first + FUNCTION.len(), &FOR_EVER)?;
     Ok(driver)
+}
+
+/// Takes no processor, unless a signal comes that does not end the program.
+fn wait() -> Vec<u8> {
+    [call(PAUSE, &[]), FOR_EVER.to_vec()].concat()
 }
 
 fn set(register: u8, value: u32) -> Vec<u8> {
@@ -167,6 +231,20 @@ mod tests {
         let mut command = started(&folder, &occupies(port, "/bin/sh"));
         let ended = command.args(["-c", &script]).env("CODE", "7").status().expect("it starts");
         assert_eq!(ended.code(), Some(7));
+    }
+
+    #[test]
+    fn who_dies_writing_has_written() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let copied = |words: &[&str]| {
+            let mut command = started(&folder, &dies_writing("/bin/dd"));
+            command.current_dir(folder.path()).args(["if=/dev/zero", "of=log", "status=none"]);
+            let ended = command.args(words).status().expect("it starts");
+            (ended.signal(), fs::read(folder.path().join("log")).expect("a file").len())
+        };
+        assert_eq!(copied(&["count=1"]), (None, 512));
+        // SIGSYS.
+        assert_eq!(copied(&["count=2", "conv=fdatasync"]), (Some(31), 1024));
     }
 
     #[test]

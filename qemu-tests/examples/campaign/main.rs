@@ -94,7 +94,7 @@ const CAMPAIGNS: [Campaign; 20] = [
     Campaign {
         name: "withdrawal",
         case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
-        round: 200,
+        round: 1_000,
         share: 2,
         program: Program::Test("vm_withdrawal", Variable::Cases("PODIUM_PODS")),
     },
@@ -114,15 +114,15 @@ const CAMPAIGNS: [Campaign; 20] = [
     },
     Campaign {
         name: "setbacks",
-        case: "in turn: an upgrade whose leader loses its power at each step, and a bad version that is offered to five machines",
+        case: "in turn: a bad version that is offered to five machines, an upgrade whose leader loses its power at each step, and one that leaves a version out",
         round: 1,
         share: 1,
         program: Program::Numbered("setbacks"),
     },
     Campaign {
         name: "faults",
-        case: "a machine that tries a version which does not serve, for one of fourteen reasons",
-        round: 7,
+        case: "a machine that tries a version which does not serve, for one of fifteen reasons or because a phase of its boot hangs",
+        round: 11,
         share: 2,
         program: Program::Numbered("faults"),
     },

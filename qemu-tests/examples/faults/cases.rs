@@ -1,7 +1,9 @@
 //! What is wrong with versions that must not stay, and what the machine has to say about it.
 
 use anyhow::Context as _;
-use podium_image::derive::faulty::{ends, hanging_driver, hangs, occupies};
+use podium_image::derive::faulty::{
+    dies_writing, ends, hanging_driver, hanging_phase, hangs, occupies, phases_of,
+};
 use podium_image::derive::{Change, Damage};
 use podium_image::newc::{Node, Tree};
 use podium_qemu_tests::versions::Original;
@@ -9,13 +11,29 @@ use podium_qemu_tests::versions::Original;
 /// A version that does not serve.
 pub(crate) struct Case {
     /// What is wrong with it.
-    pub(crate) name: &'static str,
-    pub(crate) make: fn(&Original) -> anyhow::Result<Change>,
+    what: &'static str,
+    /// In which phase of the boot, if that is told.
+    phase: Option<String>,
+    make: fn(&Original, &Case) -> anyhow::Result<Change>,
     /// How often it is tried. Three times is the rule; what takes minutes is tried once.
     pub(crate) tries: u16,
     /// Words of the reason that the machine keeps.
     pub(crate) why: &'static str,
     pub(crate) around: Around,
+}
+
+impl Case {
+    pub(crate) fn name(&self) -> String {
+        match &self.phase {
+            Some(phase) => format!("{} in the phase `{phase}`", self.what),
+            None => self.what.to_owned(),
+        }
+    }
+
+    /// The version's file.
+    pub(crate) fn image(&self, original: &Original) -> anyhow::Result<Vec<u8>> {
+        original.derive((self.make)(original, self)?)
+    }
 }
 
 /// What is wrong besides.
@@ -30,79 +48,116 @@ pub(crate) enum Around {
     CableIsCut,
 }
 
-const USUAL: Case =
-    Case { name: "", make: |_| Ok(Change::default()), tries: 1, why: "", around: Around::Nothing };
+const USUAL: Case = Case {
+    what: "",
+    phase: None,
+    make: |_, _| Ok(Change::default()),
+    tries: 1,
+    why: "",
+    around: Around::Nothing,
+};
 
-pub(crate) const CASES: [Case; 14] = [
+const NODE_ITSELF: &str = "/node-itself";
+/// The last phase in which no watchdog is armed.
+const UNGUARDED_UNTIL: &str = "watchdog";
+
+/// Those of [`CASES`], and one for each phase of the boot that the image has.
+pub(crate) fn all(original: &Original) -> anyhow::Result<Vec<Case>> {
+    let phases = phases_of(file(&mut original.root()?, "init")?)?;
+    let last = phases.iter().position(|it| it == UNGUARDED_UNTIL).context(UNGUARDED_UNTIL)?;
+    let hangs = phases.into_iter().enumerate().map(|(number, phase)| Case {
+        what: "`init` hangs",
+        phase: Some(phase),
+        make: |original, case| {
+            changed(original, |root| {
+                let init = file(root, "init")?;
+                *init = hanging_phase(init, case.phase.as_deref().context("no phase")?)?;
+                Ok(())
+            })
+        },
+        why: if number <= last { "init hung before" } else { "the watchdog reset it" },
+        ..USUAL
+    });
+    Ok(CASES.into_iter().chain(hangs).collect())
+}
+
+const CASES: [Case; 15] = [
     Case {
-        name: "its kernel panics",
-        make: |_| Ok(line("rdinit=/none panic=1")),
+        what: "its kernel panics",
+        make: |_, _| Ok(line("rdinit=/none panic=1")),
         tries: 3,
         why: "panic: VFS: Unable to mount root fs",
         ..USUAL
     },
     Case {
-        name: "its file is cut off",
+        what: "its file is cut off",
         why: "its file is damaged",
         around: Around::FileIsCutOff,
         ..USUAL
     },
     Case {
-        name: "its initramfs does not unpack",
-        make: |_| Ok(Change { damage: Some(Damage::Initramfs), ..line("panic=1") }),
+        what: "its initramfs does not unpack",
+        make: |_, _| Ok(Change { damage: Some(Damage::Initramfs), ..line("panic=1") }),
         why: "panic: VFS: Unable to mount root fs",
         ..USUAL
     },
     Case {
-        name: "`init` ends at once",
-        make: |original| changed(original, |root| put(root, "init", ends(1))),
+        what: "`init` ends at once",
+        make: |original, _| changed(original, |root| put(root, "init", ends(1))),
         why: "panic: Attempted to kill init!",
         ..USUAL
     },
     // PID 1 waits for it.
     Case {
-        name: "the disk's driver hangs",
-        make: |original| changed(original, |root| hang(root, "virtio_blk")),
+        what: "the disk's driver hangs",
+        make: |original, _| changed(original, |root| hang(root, "virtio_blk")),
         why: "the watchdog reset it",
         ..USUAL
     },
     // A child of PID 1 waits for it, and PID 1 for the child.
     Case {
-        name: "a driver that pods need hangs",
-        make: |original| changed(original, |root| hang(root, "overlay")),
+        what: "a driver that pods need hangs",
+        make: |original, _| changed(original, |root| hang(root, "overlay")),
         why: "the watchdog reset it",
         ..USUAL
     },
     // PID 1 goes on meanwhile.
     Case {
-        name: "a driver that other machines make necessary hangs",
-        make: |original| changed(original, |root| hang(root, "vxlan")),
+        what: "a driver that other machines make necessary hangs",
+        make: |original, _| changed(original, |root| hang(root, "vxlan")),
         why: "not blessed",
         ..USUAL
     },
     Case {
-        name: "a driver that pods need hangs, and STATE is full",
-        make: |original| changed(original, |root| hang(root, "overlay")),
+        what: "a driver that pods need hangs, and STATE is full",
+        make: |original, _| changed(original, |root| hang(root, "overlay")),
         why: "the watchdog reset it",
         around: Around::StateIsFull,
         ..USUAL
     },
     Case {
-        name: "`node` ends again and again",
-        make: |original| changed(original, |root| put(root, "node", ends(1))),
+        what: "`node` ends again and again",
+        make: |original, _| changed(original, |root| put(root, "node", ends(1))),
+        why: "not blessed: the node has ended",
+        ..USUAL
+    },
+    // No version rewrites the store when it starts. This is what a migration that panics would leave: written, and not made to last.
+    Case {
+        what: "`node` dies whenever it writes to the store",
+        make: |original, _| changed(original, |root| before_node(root, dies_writing(NODE_ITSELF))),
         why: "not blessed: the node has ended",
         ..USUAL
     },
     Case {
-        name: "`node` hangs",
-        make: |original| changed(original, |root| put(root, "node", hangs())),
+        what: "`node` hangs",
+        make: |original, _| changed(original, |root| put(root, "node", hangs())),
         why: "not blessed: the node is silent",
         ..USUAL
     },
     // Without cookies, and with a negative number of connections that may be waiting for their first answer, the kernel takes none.
     Case {
-        name: "the API is silent",
-        make: |_| {
+        what: "the API is silent",
+        make: |_, _| {
             let settings = ["tcp_syncookies=0", "tcp_max_syn_backlog=-8"];
             Ok(line(&settings.map(|it| format!("sysctl.net.ipv4.{it}")).join(" ")))
         },
@@ -110,20 +165,14 @@ pub(crate) const CASES: [Case; 14] = [
         ..USUAL
     },
     Case {
-        name: "the cluster's names are silent",
-        make: |original| {
-            changed(original, |root| {
-                let node = root.remove("node").context("no node")?;
-                root.insert("node-itself".to_owned(), node);
-                put(root, "node", occupies(53, "/node-itself"))
-            })
-        },
+        what: "the cluster's names are silent",
+        make: |original, _| changed(original, |root| before_node(root, occupies(53, NODE_ITSELF))),
         why: "not blessed: the cluster's names are not answered",
         ..USUAL
     },
     Case {
-        name: "the link's driver is missing",
-        make: |original| {
+        what: "the link's driver is missing",
+        make: |original, _| {
             changed(original, |root| {
                 root.remove("lib/modules/virtio_net.ko").map(drop).context("no such driver")
             })
@@ -132,7 +181,7 @@ pub(crate) const CASES: [Case; 14] = [
         ..USUAL
     },
     Case {
-        name: "it never catches up",
+        what: "it never catches up",
         why: "not blessed: it does not have the cluster's state",
         around: Around::CableIsCut,
         ..USUAL
@@ -159,9 +208,21 @@ fn put(root: &mut Tree, path: &str, program: Vec<u8>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Has a program started in the place of `node`, which it finds as [`NODE_ITSELF`].
+fn before_node(root: &mut Tree, program: Vec<u8>) -> anyhow::Result<()> {
+    let node = std::mem::replace(file(root, "node")?, program);
+    put(root, NODE_ITSELF.trim_start_matches('/'), node)
+}
+
 fn hang(root: &mut Tree, driver: &str) -> anyhow::Result<()> {
-    let file = root.get_mut(&format!("lib/modules/{driver}.ko"));
-    let Some(Node::File(_, bytes)) = file else { anyhow::bail!("there is no driver {driver}") };
-    *bytes = hanging_driver(bytes)?;
+    let driver = file(root, &format!("lib/modules/{driver}.ko"))?;
+    *driver = hanging_driver(driver)?;
     Ok(())
+}
+
+fn file<'a>(root: &'a mut Tree, path: &str) -> anyhow::Result<&'a mut Vec<u8>> {
+    match root.get_mut(path) {
+        Some(Node::File(_, bytes)) => Ok(bytes),
+        Some(_) | None => anyhow::bail!("the image has no file {path}"),
+    }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, ensure};
-use cases::{Around, CASES, Case};
+use cases::{Around, Case};
 use clap::Parser;
 use podium_init::slots::Tries;
 use podium_qemu_tests::boot::{Firmware, OsImage};
@@ -28,7 +28,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// How long a version may take to be given up: the time that it has, and the way there and back.
 const TRY: Duration = Duration::from_secs(120 + 60);
 /// Most of the time a machine waits for its deadline.
-const SIDE_BY_SIDE: usize = 2;
+const SIDE_BY_SIDE: usize = 4;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const WRITTEN: &str = "before-the-upgrade";
 
@@ -38,9 +38,9 @@ struct Arguments {
     /// The first of them. They begin anew behind the last.
     #[arg(long, default_value_t = 0)]
     first: usize,
-    /// How many.
-    #[arg(long, default_value_t = CASES.len())]
-    cases: usize,
+    /// How many; all there are if left out.
+    #[arg(long)]
+    cases: Option<usize>,
 }
 
 /// What became of a machine.
@@ -54,7 +54,9 @@ struct Outcome {
 fn main() -> anyhow::Result<()> {
     let Arguments { first, cases } = Arguments::parse();
     let original = Original::read(&OsImage::open(&image()?)?)?;
-    let numbers = Mutex::new((first..first + cases).map(|number| number % CASES.len()));
+    let all = cases::all(&original)?;
+    let cases = cases.unwrap_or(all.len());
+    let numbers = Mutex::new((first..first + cases).map(|number| number % all.len()));
     let next = || numbers.lock().ok()?.next();
     let failed = AtomicUsize::new(0);
     println!("| the version | tries | why it does not run | Ready after |\n|---|---|---|---|");
@@ -62,9 +64,9 @@ fn main() -> anyhow::Result<()> {
         for _ in 0..SIDE_BY_SIDE {
             scope.spawn(|| {
                 for number in std::iter::from_fn(next) {
-                    if let Err(error) = try_case(number, &original) {
+                    if let Err(error) = try_case(number, &all[number], &original) {
                         failed.fetch_add(1, Ordering::Relaxed);
-                        println!("{}: {error:#}", CASES[number].name);
+                        println!("{}: {error:#}", all[number].name());
                         println!("to repeat it: --example faults -- --first {number} --cases 1");
                     }
                 }
@@ -76,12 +78,11 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn try_case(number: usize, original: &Original) -> anyhow::Result<()> {
-    let case = &CASES[number];
+fn try_case(number: usize, case: &Case, original: &Original) -> anyhow::Result<()> {
     let mut cluster = Cluster::prepare(&options(case, &format!("faults-{number}"))?)?;
     let Outcome { why, back } =
         falls_back(case, original, &mut cluster).with_context(|| cluster.consoles())?;
-    println!("| {} | {} | {why} | {} s |", case.name, case.tries, back.as_secs());
+    println!("| {} | {} | {why} | {} s |", case.name(), case.tries, back.as_secs());
     Ok(())
 }
 
@@ -111,7 +112,7 @@ fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
 /// Has the last machine of the cluster try a version.
 fn falls_back(case: &Case, original: &Original, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
     let (good, bad) = (original.version, original.next());
-    let mut image = original.derive((case.make)(original)?)?;
+    let mut image = case.image(original)?;
     cluster.power_on()?;
     cluster.wait_ready(2 * BOOT_LIMIT, |_| {})?;
     let written = json!({"metadata": {"name": WRITTEN}, "data": {"a": "b"}});
@@ -178,6 +179,7 @@ fn wait_for(
 
 /// Why the other version does not run. What never came to write anything down itself is told by how the boot before it ended.
 fn reason(report: &Value) -> String {
-    let words = ["/slots/other/failed", "/ended"].map(|at| report.pointer(at)?.as_str());
-    words.into_iter().flatten().collect::<Vec<_>>().join("; ")
+    let words = |at| report.pointer(at).and_then(Value::as_str).unwrap_or_default();
+    let (failed, ended) = (words("/slots/other/failed"), words("/ended"));
+    if failed.contains(ended) { failed.to_owned() } else { format!("{failed}; {ended}") }
 }
