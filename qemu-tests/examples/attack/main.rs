@@ -1,15 +1,17 @@
-//! An attack on a machine from within: pods that take all they can get. Everybody else goes on. `make campaign ONLY=attack` runs it;
-//! what each limit does has a test of its own beside it.
+//! An attack on a machine from within: pods that babble, and pods that take all they can get. Everybody else goes on.
+//! `make campaign ONLY=attack` runs it; what each limit does has a test of its own beside it.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use podium_qemu_tests::links::machine_name;
+use podium_qemu_tests::registry::content::static_bash;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, frozen};
 
 mod pods;
 
-use pods::{ATTACKERS, bystander};
+use pods::{ATTACKERS, BABBLE, BABBLER, bystander};
 
 const MACHINES: [u16; 3] = [0, 1, 2];
 
@@ -56,9 +58,31 @@ fn pods_that_take_all_they_can_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> 
     rig.kubectl.run(&["wait", "--for=condition=Ready", &after, POD_LIMIT]).map(drop)
 }
 
+/// The ports that the host does not reach. The others have their strangers in `vm_three`.
+fn random_datagrams_and_names_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
+    let bash = static_bash(&rig.cluster.layout().cache())?;
+    rig.cluster.registry().context("no registry")?.push(&bash)?;
+    rig.apply(BABBLER)?;
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/babbler", POD_LIMIT])?;
+    let babbler = rig.harms_nobody(|rig, until| {
+        let seconds = until.saturating_duration_since(Instant::now()).as_secs().to_string();
+        let (kubectl, victim) = (rig.kubectl.clone(), rig.cluster.address(0).to_string());
+        Ok(std::thread::spawn(move || {
+            kubectl.run(&["exec", "babbler", "--", "bash", "-c", BABBLE, &victim, &seconds])
+        }))
+    })?;
+    let rounds: u32 = babbler.join().ok().context("it has panicked")??.trim().parse()?;
+    println!("each port was sent random bytes {rounds} times");
+    ensure!(rounds > 0, "nothing was sent");
+    let name = "kubernetes.default.svc.cluster.local";
+    let asks = format!("bystander-{}", machine_name(1));
+    rig.kubectl.run(&["exec", &asks, "--", "nslookup", "-type=a", name]).map(drop)
+}
+
 fn main() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 2] = [
+    let scenarios: [Scenario; 3] = [
         ("bystanders come to run", bystanders_come_to_run),
+        ("random datagrams and names harm nobody", random_datagrams_and_names_harm_nobody),
         ("pods that take all they can harm nobody", pods_that_take_all_they_can_harm_nobody),
     ];
     Rig::thaw(&frozen("attack")?, 3)?.run(&scenarios)

@@ -21,6 +21,34 @@ spec:
     )
 }
 
+/// It speaks from the second machine's own network, as any host there could.
+pub(crate) const BABBLER: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: babbler}
+spec:
+  nodeName: n2
+  hostNetwork: true
+  automountServiceAccountToken: false
+  terminationGracePeriodSeconds: 1
+  containers:
+  - {name: shell, image: static-bash, imagePullPolicy: IfNotPresent, command: [sleep, '1000000']}
+";
+
+/// Sends random bytes to the pods' network of the machine `$0`, to all that look for machines, and to the cluster's names, for `$1`
+/// seconds; prints how often.
+pub(crate) const BABBLE: &str = "
+set -e
+for ((rounds = 0; SECONDS < $1; rounds++)); do
+  for port in udp/$0/51820 udp/239.255.64.44/6444 udp/10.96.0.10/53 tcp/10.96.0.10/53; do
+    exec 3> /dev/$port
+    # Whether it is read, refused or cut off is the machine's affair.
+    dd if=/dev/urandom bs=$((RANDOM % 1400 + 1)) count=50 >&3 2> /dev/null || :
+  done
+done
+echo $((rounds * 50))
+";
+
 /// All on the first machine, without limits. Each says when it can take no more; some are ended before.
 pub(crate) const ATTACKERS: &str = r"
 apiVersion: v1
