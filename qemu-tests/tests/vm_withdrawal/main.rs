@@ -3,7 +3,7 @@
 //!
 //! The server stops listening as soon as it is told to end, so whatever is still sent to it fails.
 //!
-//! `PODIUM_PODS=200` replaces so many more, with reboots of the leader between them, and then cuts a machine's power: the campaign
+//! `PODIUM_PODS=1000` replaces so many more, with reboots of the leader between them, and then cuts a machine's power: the campaign
 //! `withdrawal` does. That lost requests would be seen is its last scenario's claim: the same update, but nobody is asked before a
 //! pod ends.
 
@@ -73,8 +73,8 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 ";
 
-/// More of them, so that a round is shorter.
-const MORE: &str = r#"{"spec": {"replicas": 9, "strategy": {"rollingUpdate": {"maxSurge": 9}}}}"#;
+/// More of them: most of what a round costs are the requests that go on while it lasts.
+const MORE: &str = r#"{"spec": {"replicas": 15, "strategy": {"rollingUpdate": {"maxSurge": 15}}}}"#;
 
 /// Who is given no time is not waited for, and ends while nodes still send to it.
 const NO_TIME: &str = r#"{"spec": {"template": {"spec": {"terminationGracePeriodSeconds": 0}}}}"#;

@@ -12,6 +12,8 @@ kind: Pod
 metadata: {name: client-NODE}
 spec:
   nodeName: NODE
+  # A machine that has come back is taken for lost a little longer.
+  tolerations: [{operator: Exists}]
   terminationGracePeriodSeconds: 1
   containers:
   - name: shell
