@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use podium_pod::Instance;
+use podium_pod::{Instance, NodePods};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use thiserror::Error;
@@ -111,6 +111,7 @@ impl Agent {
             Change::Secret { namespace, name } => self.pods.decide(|node, now, out| {
                 node.refresh(now, &namespace, |known| known.secrets.contains(&name), out);
             }),
+            Change::TrustBundles => self.pods.decide(NodePods::refresh_trust),
         }
     }
 

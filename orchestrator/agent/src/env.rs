@@ -257,6 +257,7 @@ mod tests {
     use super::{Environment, command_line, environment};
     use crate::fields::FieldFacts;
     use crate::interface::{ObjectReader, ServiceAddress};
+    use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
     use podium_types::k8s::api::core::v1::{ConfigMap, Pod, Secret};
     use serde_json::{Value, json};
     use std::sync::Arc;
@@ -274,6 +275,10 @@ mod tests {
             let secret = json!({"metadata": {"name": "key"}, "data": {"password": "aHVudGVyMg=="}});
             (namespace == "ns" && name == "key")
                 .then(|| Arc::new(serde_json::from_value(secret).expect("a Secret")))
+        }
+
+        fn trust_bundles(&self, _prefix: &str) -> Vec<ClusterTrustBundle> {
+            Vec::new()
         }
 
         fn services(&self, _namespace: &str) -> Vec<ServiceAddress> {

@@ -20,7 +20,7 @@ use crate::volumes::Volumes;
 /// Everything outside the agent that it uses.
 #[derive(Clone)]
 pub struct AgentEnv {
-    /// ConfigMaps, Secrets and Services.
+    /// ConfigMaps, Secrets, ClusterTrustBundles and Services.
     pub objects: Arc<dyn ObjectReader>,
     /// Where statuses go.
     pub statuses: Arc<dyn StatusSink>,

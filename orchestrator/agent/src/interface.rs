@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use podium_pod::Occurrence;
+use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{ConfigMap, Pod, PodStatus, Secret};
 use thiserror::Error;
 
@@ -73,6 +74,8 @@ pub enum Change {
         /// Its name.
         name: String,
     },
+    /// Some ClusterTrustBundles are new, changed or gone.
+    TrustBundles,
 }
 
 /// A Service as containers learn of it by environment variables.
@@ -92,6 +95,8 @@ pub trait ObjectReader: Send + Sync + 'static {
     fn config_map(&self, namespace: &str, name: &str) -> Option<Arc<ConfigMap>>;
     /// A Secret, if there is one.
     fn secret(&self, namespace: &str, name: &str) -> Option<Arc<Secret>>;
+    /// The ClusterTrustBundles whose names begin so.
+    fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle>;
     /// The Services of a namespace that have a cluster IP, and `default/kubernetes` with them.
     fn services(&self, namespace: &str) -> Vec<ServiceAddress>;
 }

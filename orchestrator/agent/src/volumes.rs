@@ -20,6 +20,7 @@ mod payload;
 mod projected;
 mod record;
 mod secret;
+mod trust_bundle;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,7 @@
 //! The agent as a whole: against shims that speak the real protocol over real sockets, and an API that only remembers.
 
+#[path = "node/certificates.rs"]
+mod certificates;
 #[path = "node/changes.rs"]
 mod changes;
 #[path = "node/mounts.rs"]

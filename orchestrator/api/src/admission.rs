@@ -14,12 +14,15 @@ pub mod pod_security;
 mod priority;
 mod runtime_class;
 mod service_account;
+mod trust_bundles;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 use podium_store::View;
-use podium_types::{GroupResource, Now, Resource};
+use podium_types::kinds::certificates::pem::OMITTED;
+use podium_types::validation::{Cause, CauseReason};
+use podium_types::{GroupResource, Now, Resource, object};
 use serde_json::Value;
 
 use crate::auth::User;
@@ -36,6 +39,7 @@ pub use pod_security::PodSecurity;
 pub use priority::Priority;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
+pub use trust_bundles::TrustBundles;
 
 /// What is being done to the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +101,13 @@ impl Review<'_> {
         let whole = self.operation == Operation::Create && self.subresource.is_empty();
         whole && self.resource.stored_as() == resource
     }
+
+    /// The refusal of an object for a field whose value is not worth quoting.
+    fn invalid(&self, object: &Value, field: &str, why: &str) -> Status {
+        let message = format!("Invalid value: {OMITTED:?}: {why}");
+        let cause = Cause { reason: CauseReason::Invalid, field: field.to_owned(), message };
+        Status::invalid(&self.resource.kind, object::name(object), &[cause])
+    }
 }
 
 /// May change an object (in its stored form). Runs again if the write has to be tried again.
@@ -155,6 +166,7 @@ impl Admission {
                 Arc::new(Priority),
                 Arc::new(LimitRanger),
                 Arc::new(CertificateRequests),
+                Arc::new(TrustBundles),
                 Arc::new(PodSecurity::new(pods)),
             ],
         }

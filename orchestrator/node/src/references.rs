@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use podium_agent::{ObjectReader, ServiceAddress};
 use podium_store::StoreHandle;
+use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{ConfigMap, Secret, Service};
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
 use serde::de::DeserializeOwned;
 
-/// ConfigMaps, Secrets and Services of the replica.
+/// ConfigMaps, Secrets, ClusterTrustBundles and Services of the replica.
 pub(crate) struct Replica {
     store: Arc<dyn StoreHandle>,
 }
@@ -38,6 +39,12 @@ impl ObjectReader for Replica {
 
     fn secret(&self, namespace: &str, name: &str) -> Option<Arc<Secret>> {
         self.get(resources::SECRETS, namespace, name)
+    }
+
+    fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle> {
+        let prefix = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", prefix).storage_key();
+        let view = self.store.local();
+        view.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect()
     }
 
     fn services(&self, namespace: &str) -> Vec<ServiceAddress> {
@@ -69,4 +76,28 @@ fn address(service: &Service) -> Option<ServiceAddress> {
         cluster_ip,
         ports: ports.collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{EphemeralStore, Operation, Transaction, TransactionId};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn trust_bundles_are_found_by_the_beginning_of_their_names() {
+        let put = |name: &str| {
+            let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", name).storage_key();
+            let bundle = json!({"metadata": {"name": name}, "spec": {"trustBundle": name}});
+            Operation::Put { key: key.into(), value: bundle.to_string().into_bytes().into() }
+        };
+        let operations = ["a.b:c:1", "a.b:c:2", "a.b:cd:1", "roots"].map(put).to_vec();
+        let store = EphemeralStore::default();
+        let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+        store.transact(transaction).await.expect("committed");
+        let found = Replica::new(Arc::new(store)).trust_bundles("a.b:c:");
+        let found: Vec<String> = found.into_iter().map(|it| it.spec.trust_bundle).collect();
+        assert_eq!(found, ["a.b:c:1", "a.b:c:2"]);
+    }
 }

@@ -10,17 +10,19 @@ use podium_types::kind::resources;
 
 use crate::follow::{Follower, News};
 
-/// Tells the agent about pods, ConfigMaps and Secrets; never returns.
+/// Tells the agent about pods and what they refer to; never returns.
 pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String) -> ! {
     let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
     let mut watched = follow(resources::PODS);
     let mut config_maps = follow(resources::CONFIG_MAPS);
     let mut secrets = follow(resources::SECRETS);
+    let mut trust_bundles = follow(resources::CLUSTER_TRUST_BUNDLES);
     loop {
         let changes = tokio::select! {
             news = watched.next() => pods(&node, &news),
             news = config_maps.next() => named(&news, |namespace, name| Change::ConfigMap { namespace, name }),
             news = secrets.next() => named(&news, |namespace, name| Change::Secret { namespace, name }),
+            _ = trust_bundles.next() => vec![Change::TrustBundles],
         };
         for change in changes {
             agent.take(change).await;

@@ -148,6 +148,11 @@ impl NodePods {
         });
     }
 
+    /// Notes that a ClusterTrustBundle is new, changed or gone.
+    pub fn refresh_trust(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
+        self.step_all(now, &PodEvent::ReferencesChanged, out, |it| it.references.trust_bundles);
+    }
+
     /// Takes what came of a pod's commands. An answer for a pod that is not here any more is ignored.
     pub fn hear(&mut self, now: Now, uid: &str, answer: Answer, out: &mut Vec<NodeCommand>) {
         match answer {

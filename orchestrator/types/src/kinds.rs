@@ -73,8 +73,9 @@ kinds! {
         ROLES = role: rbac::v1::Role;
         ROLE_BINDINGS = role_binding: rbac::v1::RoleBinding;
     }
-    certificates {
+    certificates with pem {
         CERTIFICATE_SIGNING_REQUESTS = certificate_signing_request: certificates::v1::CertificateSigningRequest;
+        CLUSTER_TRUST_BUNDLES = cluster_trust_bundle: certificates::v1::ClusterTrustBundle;
     }
     discovery {
         ENDPOINT_SLICES = endpoint_slice: discovery::v1::EndpointSlice;

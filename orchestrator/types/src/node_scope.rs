@@ -12,13 +12,14 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Read by every node, whole.
-pub const CLUSTER_WIDE: [GroupResource; 6] = [
+pub const CLUSTER_WIDE: [GroupResource; 7] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
     resources::SERVICES,
     resources::ENDPOINT_SLICES,
     resources::SERVICE_CIDRS,
+    resources::CLUSTER_TRUST_BUNDLES,
 ];
 
 /// Whether a pod is bound to the node of this name.
@@ -34,6 +35,8 @@ pub struct References {
     pub config_maps: BTreeSet<String>,
     /// Secrets, those for registries too.
     pub secrets: BTreeSet<String>,
+    /// Whether it takes ClusterTrustBundles. They are not named here: it may choose them by their labels, and a node has all.
+    pub trust_bundles: bool,
 }
 
 /// Fields below which a ConfigMap is named.
@@ -106,6 +109,7 @@ impl References {
                         self.secrets.extend(names(below, "name"));
                         self.secrets.extend(names(below, "secretName"));
                     }
+                    self.trust_bundles |= field == "clusterTrustBundle";
                     self.walk(below);
                 }
             }
@@ -138,6 +142,7 @@ mod tests {
                 {"name": "a", "configMap": {"name": "volume"}},
                 {"name": "b", "secret": {"secretName": "volume"}},
                 {"name": "c", "projected": {"sources": [{"configMap": {"name": "part"}}, {"secret": {"name": "part"}}]}},
+                {"name": "d", "projected": {"sources": [{"clusterTrustBundle": {"name": "roots"}}]}},
             ],
             "containers": [{
                 "name": "configMap",
@@ -147,7 +152,8 @@ mod tests {
             }],
         });
         let of = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let References { config_maps, secrets } = References::of(&spec);
+        let References { config_maps, secrets, trust_bundles } = References::of(&spec);
+        assert!(trust_bundles);
         assert_eq!(config_maps, of(&["volume", "part", "all", "one"]));
         assert_eq!(secrets, of(&["registry", "volume", "part", "all", "one"]));
     }

@@ -9,6 +9,7 @@ pub(crate) mod metadata;
 pub(crate) mod range;
 mod report;
 pub(crate) mod selector;
+pub(crate) mod signer;
 pub mod token;
 
 use std::fmt;

@@ -8,7 +8,9 @@ use podium_types::k8s::api::core::v1::{ServiceAccountTokenProjection, Volume, Vo
 use super::driver::Driver;
 use super::object_files::{self, Selection, mode_of};
 use super::payload::{self, File, Files};
-use super::{LocalVolume, Published, Request, VolumeError, config_map, downward_api, secret};
+use super::{
+    LocalVolume, Published, Request, VolumeError, config_map, downward_api, secret, trust_bundle,
+};
 use crate::interface::{ObjectReader, PodRef, TokenWish};
 use crate::tokens::Tokens;
 
@@ -94,8 +96,10 @@ impl ProjectedDriver {
         if let Some(part) = &part.downward_api {
             return downward_api::files(request, part.items.as_deref().unwrap_or_default(), mode);
         }
-        let is_bundle = part.cluster_trust_bundle.is_some();
-        let kind = if is_bundle { "projected clusterTrustBundle" } else { "projected" };
-        Err(VolumeError::Unsupported(kind.to_owned()))
+        if let Some(part) = &part.cluster_trust_bundle {
+            let content = trust_bundle::anchors(objects, part)?.into_bytes();
+            return Ok(Files::from([(part.path.clone(), File { content, mode: mode_of(mode) })]));
+        }
+        Err(VolumeError::Unsupported("projected".to_owned()))
     }
 }

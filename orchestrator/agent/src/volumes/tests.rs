@@ -5,7 +5,9 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{ConfigMap, Pod, Secret};
+use podium_types::kinds::certificates::pem;
 use serde_json::{Value, json};
 
 use super::{Published, PublishedVolumes, VolumeError, VolumeFolders, Volumes};
@@ -30,6 +32,22 @@ impl ObjectReader for Objects {
     fn secret(&self, _namespace: &str, name: &str) -> Option<Arc<Secret>> {
         let data = json!({"data": {"token": "c2VjcmV0"}});
         (name == "key").then(|| Arc::new(serde_json::from_value(data).expect("a Secret")))
+    }
+
+    fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle> {
+        let all = [
+            ("a.b:c:new", "live", [3, 2]),
+            ("a.b:c:newer", "live", [2, 1]),
+            ("a.b:c:old", "past", [4, 1]),
+            ("a.b:cd:new", "live", [5, 6]),
+        ];
+        let bundle = |(name, state, anchors): (&str, &str, [u8; 2])| {
+            let text = format!("of {name}\n{}", pem::write(anchors.map(|anchor| vec![anchor])));
+            let metadata = json!({"name": name, "labels": {"state": state}});
+            serde_json::from_value(json!({"metadata": metadata, "spec": {"trustBundle": text}}))
+                .expect("a bundle")
+        };
+        all.into_iter().filter(|(name, ..)| name.starts_with(prefix)).map(bundle).collect()
     }
 
     fn services(&self, _namespace: &str) -> Vec<ServiceAddress> {
@@ -163,6 +181,34 @@ fn secrets_and_projections_stay_in_memory() {
     );
     node.take_down().expect("removal");
     assert!(!node.folders.memory.exists() && !node.folders.disk.exists());
+}
+
+#[test]
+fn chosen_trust_bundles_become_one_file_with_each_anchor_once() {
+    let node = Node::with(json!({}));
+    let with = |mut source: Value| {
+        source["path"] = json!("roots.pem");
+        pod(json!([{"name": "v", "projected": {"sources": [{"clusterTrustBundle": source}]}}]))
+    };
+    let live = json!({"matchLabels": {"state": "live"}});
+    for (source, anchors) in [
+        (json!({"name": "a.b:c:new"}), vec![2, 3]),
+        (json!({"signerName": "a.b/c", "labelSelector": live}), vec![1, 2, 3]),
+        (json!({"signerName": "a.b/c", "labelSelector": {}}), vec![1, 2, 3, 4]),
+        (json!({"signerName": "a.b/c", "optional": true}), vec![]),
+        (json!({"name": "none", "optional": true}), vec![]),
+    ] {
+        let file = node.path(&with(source.clone())).join("roots.pem");
+        let wanted = pem::write(anchors.into_iter().map(|anchor| vec![anchor]));
+        assert_eq!(fs::read_to_string(file).expect("a file"), wanted, "{source}");
+    }
+    for (source, why) in [
+        (json!({"name": "a.b:c:ne"}), "clustertrustbundle \"a.b:c:ne\" not found"),
+        (json!({"signerName": "a.b/c"}), "of the signer \"a.b/c\" fits labelSelector"),
+    ] {
+        let refusal = node.set_up(&with(source)).expect_err("a refusal");
+        assert!(refusal.ends_with(why), "{refusal}");
+    }
 }
 
 #[test]

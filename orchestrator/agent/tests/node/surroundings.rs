@@ -12,6 +12,7 @@ use podium_agent::{
     SinkError, StatusSink, TokenError, TokenSource, TokenWish,
 };
 use podium_pod::{Occurrence, merge_status};
+use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{ConfigMap, ContainerStatus, Pod, PodStatus, Secret};
 use serde_json::{Value, json};
 
@@ -25,6 +26,8 @@ pub(crate) struct Known {
     pub(crate) deleted: BTreeSet<String>,
     pub(crate) attached: BTreeSet<String>,
     pub(crate) config_maps: BTreeMap<String, Value>,
+    /// The text of the bundle `roots`.
+    pub(crate) roots: Option<String>,
     pub(crate) images: BTreeSet<String>,
     pub(crate) pull_error: Option<String>,
     pub(crate) api_is_down: bool,
@@ -162,6 +165,12 @@ impl ObjectReader for Machine {
 
     fn secret(&self, _namespace: &str, _name: &str) -> Option<Arc<Secret>> {
         None
+    }
+
+    fn trust_bundles(&self, _prefix: &str) -> Vec<ClusterTrustBundle> {
+        let bundle = |text| json!({"metadata": {"name": "roots"}, "spec": {"trustBundle": text}});
+        let roots = self.known(|known| known.roots.clone()).map(bundle);
+        roots.into_iter().map(|it| serde_json::from_value(it).expect("a bundle")).collect()
     }
 
     fn services(&self, _namespace: &str) -> Vec<ServiceAddress> {

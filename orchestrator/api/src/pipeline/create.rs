@@ -220,6 +220,7 @@ impl Pipeline {
         if !causes.is_empty() {
             return Err(Status::invalid(&resource.kind, object::name(&object), &causes));
         }
+        self.authorize_signer(user, target, None, &object).await?;
         self.admit(review, &object).await?;
         let owners = match managed::noted(wanted) {
             Some(owners) => Some(owners.clone()).filter(|owners| *owners != json!([])),

@@ -1,4 +1,4 @@
-//! Who may decide on requests for certificates: whoever may write them, and use their signer.
+//! Who may decide on requests for certificates, or say whom to trust: whoever may write the object, and speak for its signer.
 
 use podium_types::kind::resources;
 use podium_types::kinds::certificates::certificate_signing_request::APPROVAL;
@@ -10,22 +10,17 @@ use crate::auth::{Attributes, Decision, Subject, User};
 use crate::status::Status;
 
 impl Pipeline {
-    /// Refuses to approve a request, or to sign it, for a signer that the user may not speak for. Everything else it lets pass.
+    /// Refuses to approve, sign or attest for a signer that the user may not speak for. Everything else it lets pass.
     pub(super) async fn authorize_signer(
         &self,
         user: &User,
         target: &Target<'_>,
-        stored: &Value,
+        stored: Option<&Value>,
+        new: &Value,
     ) -> Result<(), Status> {
-        let verb = match target.part_name() {
-            _ if *target.resource.stored_as() != resources::CERTIFICATE_SIGNING_REQUESTS => {
-                return Ok(());
-            }
-            "" => return Ok(()),
-            APPROVAL => "approve",
-            _ => "sign",
-        };
-        let signer = object::str_at(stored, &["spec", "signerName"]).unwrap_or_default();
+        let Some((verb, what)) = deed(target, stored, new) else { return Ok(()) };
+        let signer = object::str_at(stored.unwrap_or(new), &["spec", "signerName"]);
+        let Some(signer) = signer.filter(|signer| !signer.is_empty()) else { return Ok(()) };
         let domain = signer.split('/').next().unwrap_or_default();
         let signers = self.resource_of("certificates.k8s.io", "signers");
         for name in [signer, &format!("{domain}/*")] {
@@ -36,7 +31,28 @@ impl Pipeline {
                 return Ok(());
             }
         }
-        let why = format!("user not permitted to {verb} requests with signerName {signer:?}");
-        Err(Status::forbidden(&target.resource.names, target.name, &why))
+        let why = format!("user not permitted to {verb} {what} with signerName {signer:?}");
+        Err(Status::forbidden(&target.resource.names, object::name(new), &why))
+    }
+}
+
+/// What a write does in the name of a signer, and to what.
+fn deed(
+    target: &Target<'_>,
+    stored: Option<&Value>,
+    new: &Value,
+) -> Option<(&'static str, &'static str)> {
+    let resource = target.resource.stored_as();
+    if *resource == resources::CLUSTER_TRUST_BUNDLES {
+        // Owners and finalizers are tended by those who speak for no signer. Labels decide which pods get the bundle.
+        let said: [&[&str]; 3] = [&["spec"], &["metadata", "labels"], &["metadata", "annotations"]];
+        let is_same = |old| said.iter().all(|path| object::at(old, path) == object::at(new, path));
+        return (!stored.is_some_and(is_same)).then_some(("attest", "bundles"));
+    }
+    match target.part_name() {
+        _ if *resource != resources::CERTIFICATE_SIGNING_REQUESTS => None,
+        "" => None,
+        APPROVAL => Some(("approve", "requests")),
+        _ => Some(("sign", "requests")),
     }
 }

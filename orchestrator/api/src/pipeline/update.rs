@@ -209,7 +209,7 @@ impl Pipeline {
         object::set_metadata(&mut object, "selfLink", None);
         let sent = managed::take(&mut object);
         strategy::prepare_update(&resource.definition, &mut object, stored, part);
-        self.authorize_signer(user, target, stored).await?;
+        self.authorize_signer(user, target, Some(stored), &object).await?;
         let owners = match wanted.managers {
             Some(managers) => Owners::Known(managers),
             None => self.owners_of_change(user, target, options, sent, (stored, &object)),

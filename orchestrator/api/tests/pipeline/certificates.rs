@@ -1,11 +1,14 @@
-//! Requests for certificates: who may decide on them.
+//! Requests for certificates and bundles of them: who may decide on them, and what they may hold.
 
 use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use podium_api::auth::{Attributes, Authorizer, Decision, Subject};
+use podium_api::share::Share;
 use podium_store::View;
+use podium_types::kinds::certificates::pem;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use super::*;
 
@@ -60,5 +63,117 @@ fn only_who_may_speak_for_a_signer_decides_on_its_requests() {
                 format!("user not permitted to {verb} requests with signerName \"example.org/a\"");
             assert_eq!((code, message.ends_with(&why)), (403, true), "{message}");
         }
+    });
+}
+
+fn certificate(is_ca: IsCa) -> String {
+    let mut params = CertificateParams::default();
+    params.is_ca = is_ca;
+    params.self_signed(&KeyPair::generate().expect("a key")).expect("a certificate").pem()
+}
+
+fn anchor() -> String {
+    certificate(IsCa::Ca(BasicConstraints::Unconstrained))
+}
+
+fn bundle(name: &str, signer: &str, anchors: &str) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"signerName": signer, "trustBundle": anchors}})
+}
+
+#[test]
+fn a_bundle_holds_certificates_of_authorities_and_nothing_else() {
+    block_on(async {
+        let world = World::new().await;
+        let good = bundle("roots", "", &format!("ours\n{}theirs\n{}", anchor(), anchor()));
+        world.create(resources::CLUSTER_TRUST_BUNDLES, good).await.expect("taken");
+        let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", "roots");
+        for (second, why) in [
+            (certificate(IsCa::NoCa), "block 1 is not the certificate of an authority"),
+            (certificate(IsCa::ExplicitNoCa), "block 1 is not the certificate of an authority"),
+            (pem::write([vec![1, 2, 3]]), "block 1 is no X.509 certificate"),
+            (KeyPair::generate().expect("a key").serialize_pem(), "block 1 is no CERTIFICATE"),
+        ] {
+            let anchors = format!("{}{second}", anchor());
+            let made = world.create(resources::CLUSTER_TRUST_BUNDLES, bundle("b", "", &anchors));
+            let changed = world.update(&key, bundle("roots", "", &anchors));
+            for (code, _, message) in [told_of(made.await), told_of(changed.await)] {
+                let cause = format!("spec.trustBundle: Invalid value: \"<value omitted>\": {why}");
+                assert_eq!((code, message.ends_with(&cause)), (422, true), "{message}");
+            }
+        }
+    });
+}
+
+#[test]
+fn only_who_may_attest_for_a_signer_writes_its_bundles() {
+    block_on(async {
+        let world = World::new().await;
+        let pipeline = world.pipeline.clone().with_authorizer(Arc::new(OneDomain));
+        let (bob, options) = (User::authenticated("bob", []), WriteOptions::default());
+        let all = world.all(&resources::CLUSTER_TRUST_BUNDLES, "");
+        let make = async |bundle: Value| pipeline.create(&bob, &all, bundle.into(), &options).await;
+        make(bundle("plain", "", &anchor())).await.expect("of no signer");
+        make(bundle("example.com:a:1", "example.com/a", &anchor())).await.expect("his signer's");
+        let theirs = bundle("example.org:a:1", "example.org/a", &anchor());
+        let (code, _, message) = told_of(make(theirs.clone()).await);
+        let why = "user not permitted to attest bundles with signerName \"example.org/a\"";
+        assert_eq!((code, message.ends_with(why)), (403, true), "{message}");
+
+        world.create(resources::CLUSTER_TRUST_BUNDLES, theirs).await.expect("taken");
+        let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", "example.org:a:1");
+        let target = pipeline.target(&key).expect("served");
+        for (patch, refusal) in [
+            (json!({"spec": {"trustBundle": anchor()}}), Some(403)),
+            (json!({"spec": {"signerName": null}}), Some(403)),
+            (json!({"metadata": {"labels": {"live": "yes"}}}), Some(403)),
+            (json!({"metadata": {"finalizers": ["example.com/kept"]}}), None),
+        ] {
+            let merge = Patch::merge(patch.clone()).expect("a patch");
+            let answer = pipeline.patch(&bob, &target, &merge, &options).await;
+            assert_eq!(answer.err().map(|status| status.code), refusal, "{patch}");
+        }
+    });
+}
+
+#[test]
+fn bundles_are_read_by_service_accounts_and_nodes() {
+    block_on(async {
+        let world = World::new().await;
+        for (name, signer) in [("plain", ""), ("example.com:a:1", "example.com/a")] {
+            let bundle = bundle(name, signer, &anchor());
+            world.create(resources::CLUSTER_TRUST_BUNDLES, bundle).await.expect("taken");
+        }
+        let all = world.all(&resources::CLUSTER_TRUST_BUNDLES, "");
+        let fields = "spec.signerName=example.com/a".to_owned();
+        let chosen = ListOptions { field_selector: fields, ..ListOptions::default() };
+        let accounts = ["system:serviceaccounts".to_owned()];
+        for (user, found) in [
+            (User::authenticated("system:serviceaccount:default:a", accounts), Ok(1)),
+            (User::node("n1", None), Ok(1)),
+            (User::authenticated("bob", []), Err(403)),
+        ] {
+            let listed = world.pipeline.list(&user, &all, &chosen).await;
+            assert_eq!(listed.map(|it| it.items.len()).map_err(|it| it.code), found, "{user:?}");
+            let (new, options) = (bundle("more", "", &anchor()), WriteOptions::default());
+            let made = world.pipeline.create(&user, &all, new.into(), &options).await;
+            assert_eq!(told_of(made).0, 403, "{user:?}");
+        }
+        let prefix = ObjectKey::prefix(&resources::CLUSTER_TRUST_BUNDLES, None);
+        let share = Share::new("n1").start(&world.store.local());
+        assert_eq!(share.iter().filter(|record| record.key.starts_with(&prefix)).count(), 2);
+    });
+}
+
+#[test]
+fn a_pod_keeps_the_empty_selector_that_chooses_all_bundles() {
+    block_on(async {
+        let world = World::new().await;
+        let source = json!({"signerName": "example.com/a", "labelSelector": {}, "path": "roots"});
+        let sources = json!([{"clusterTrustBundle": source}]);
+        let mut pod = pod("p");
+        pod["spec"]["volumes"] = json!([{"name": "v", "projected": {"sources": sources}}]);
+        world.create(resources::PODS, pod).await.expect("taken");
+        let stored = world.get(&pod_key("p")).await.expect("there");
+        assert_eq!(stored["spec"]["volumes"][0]["projected"]["sources"], sources);
     });
 }

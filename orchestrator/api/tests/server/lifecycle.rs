@@ -24,6 +24,12 @@ fn example(resource: &str) -> Value {
             json!({"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "view"}})
         }
         "clusterroles" | "roles" => json!({"rules": []}),
+        "clustertrustbundles" => {
+            let mut params = rcgen::CertificateParams::default();
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            let anchor = params.self_signed(&rcgen::KeyPair::generate().expect("a key"));
+            json!({"spec": {"trustBundle": anchor.expect("a certificate").pem()}})
+        }
         "clusterupgrades" => json!({"spec": {"channel": {"url": "https://example.com/podium"}}}),
         "controllerrevisions" => json!({"revision": 1, "data": {"spec": {"any": "thing"}}}),
         "cronjobs" => json!({"spec": {"schedule": "@daily", "jobTemplate": example("jobs")}}),

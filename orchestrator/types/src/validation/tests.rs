@@ -1,5 +1,6 @@
 mod changes;
 mod content;
+mod projections;
 mod workloads;
 
 use proptest::prelude::*;

@@ -21,6 +21,8 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 /// Those who may ask how a server does.
 const MONITORING: &str = "system:monitoring";
+/// May read what any pod can mount.
+const TRUST_DISCOVERY: &str = "system:cluster-trust-bundle-discovery";
 
 const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
@@ -218,6 +220,7 @@ fn cluster_roles() -> Vec<Value> {
                 "/openid/v1/jwks/",
             ])],
         ),
+        role(TRUST_DISCOVERY, vec![on(READ, "certificates.k8s.io", &["clustertrustbundles"])]),
     ];
     let signers = [
         "kube-apiserver-client",
@@ -436,13 +439,14 @@ fn bindings() -> Vec<Value> {
         binding["subjects"] = groups.iter().map(subject).collect();
         binding
     };
-    let all: [(&str, &[&str]); 6] = [
+    let all: [(&str, &[&str]); 7] = [
         ("cluster-admin", &[MASTERS]),
         (MONITORING, &[MONITORING]),
         ("system:discovery", &[AUTHENTICATED]),
         ("system:basic-user", &[AUTHENTICATED]),
         ("system:public-info-viewer", &[AUTHENTICATED, UNAUTHENTICATED]),
         ("system:service-account-issuer-discovery", &[SERVICE_ACCOUNTS]),
+        (TRUST_DISCOVERY, &[SERVICE_ACCOUNTS]),
     ];
     all.into_iter().map(bind).collect()
 }

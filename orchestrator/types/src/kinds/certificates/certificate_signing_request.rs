@@ -14,13 +14,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::names::{SUBDOMAIN_BYTES, dns_label, path_segment};
+use crate::names::path_segment;
 use crate::object::{at, child_mut, i64_at, list_at, map_of, metadata_mut, str_at};
 use crate::resource::{Action, Definition, Rules, Scope, Subresource, Verb};
 use crate::selector::Field;
 use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, NONE, age, condition, name, since_creation, string, text};
-use crate::validation::{Path, Report, items};
+use crate::validation::{Path, Report, items, signer};
 
 /// `certificatesigningrequests.certificates.k8s.io`
 pub const RESOURCE: GroupResource =
@@ -109,7 +109,13 @@ impl Rules for CertificateSigningRequest {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
         usages(report, &path.child("usages"), items(spec, "usages"));
-        signer_name(report, &path.child("signerName"), str_at(spec, &["signerName"]));
+        match str_at(spec, &["signerName"]).unwrap_or_default() {
+            legacy @ "kubernetes.io/legacy-unknown" => {
+                let why = "the legacy signerName is not allowed via this API version";
+                report.invalid(&path.child("signerName"), legacy, why);
+            }
+            name => signer::name(report, &path.child("signerName"), name),
+        }
         if i64_at(spec, &["expirationSeconds"]).is_some_and(|seconds| seconds < SECONDS_MIN) {
             let why = "may not specify a duration less than 600 seconds (10 minutes)";
             report.invalid(
@@ -206,43 +212,6 @@ fn usages(report: &mut Report, path: &Path<'_>, usages: &[Value]) {
         if !seen.insert(usage.as_str()) {
             report.duplicate(&path.index(index), usage.clone());
         }
-    }
-}
-
-/// `example.com/signer`
-fn signer_name(report: &mut Report, path: &Path<'_>, signer: Option<&str>) {
-    let signer = signer.unwrap_or_default();
-    if signer.is_empty() {
-        return report.required(path, "");
-    }
-    if signer == "kubernetes.io/legacy-unknown" {
-        return report.invalid(
-            path,
-            signer,
-            "the legacy signerName is not allowed via this API version",
-        );
-    }
-    let Some((domain, name)) = signer.split_once('/').filter(|(_, name)| !name.contains('/'))
-    else {
-        let form =
-            "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-        return report.invalid(path, signer, form);
-    };
-    for part in [domain, name] {
-        if part.len() > SUBDOMAIN_BYTES {
-            report.too_long(path, &format!("may not be more than {SUBDOMAIN_BYTES} bytes"));
-        }
-        let wrong = |label: &str| {
-            let reason = dns_label(label).into_iter().next();
-            reason.map(|reason| format!("validating label {label:?}: {reason}"))
-        };
-        if let Some(reason) = part.split('.').find_map(wrong) {
-            report.invalid(path, part, &reason);
-        }
-    }
-    if !domain.contains('.') {
-        let why = "should be a domain with at least two segments separated by dots";
-        report.invalid(path, domain, why);
     }
 }
 

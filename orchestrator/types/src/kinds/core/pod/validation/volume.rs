@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::environment;
+use crate::kinds::certificates::cluster_trust_bundle;
 use crate::names;
 use crate::quantity;
+use crate::validation::selector::label_selector;
 use crate::validation::token::seconds as token_seconds;
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, items, signer, text};
 
 /// The sources of volumes that nodes can make.
 const SOURCES: [&str; 7] =
@@ -159,6 +161,7 @@ fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
 
 fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
     mode(report, &path.child("defaultMode"), &source["defaultMode"]);
+    let all = projected_files(source);
     for (index, part) in items(source, "sources").iter().enumerate() {
         let list = path.child("sources");
         let path = list.index(index);
@@ -173,11 +176,13 @@ fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
                 "configMap" | "secret" => files(report, &path, "name", source),
                 "downwardAPI" => downward(report, &path, source),
                 "serviceAccountToken" => token(report, &path, source),
+                "clusterTrustBundle" => trust_bundle(report, &path, source, &all),
                 _ => report.not_yet(&path),
             }
         }
         if count == 0 {
-            let sources = "configMap, secret, downwardAPI and serviceAccountToken";
+            let sources =
+                "configMap, secret, downwardAPI, serviceAccountToken and clusterTrustBundle";
             report.required(&path, &format!("must specify one of {sources}"));
         }
     }
@@ -188,6 +193,39 @@ fn token(report: &mut Report, path: &Path<'_>, source: &Value) {
     file_path(report, &path.child("path"), text(source, "path"));
     if !source["user"].is_null() {
         report.not_yet(&path.child("user"));
+    }
+}
+
+fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
+    report.exactly_one(path, source, &["name", "signerName"]);
+    if !source["name"].is_null() {
+        report.name(&path.child("name"), &source["name"], cluster_trust_bundle::name_reasons);
+        if !source["labelSelector"].is_null() {
+            report.forbidden(&path.child("labelSelector"), "may only be set with signerName");
+        }
+    } else if let Some(name) = source["signerName"].as_str() {
+        signer::name(report, &path.child("signerName"), name);
+        label_selector(report, &path.child("labelSelector"), &source["labelSelector"]);
+    }
+    own_file(report, &path.child("path"), text(source, "path"), all);
+    if !source["user"].is_null() {
+        report.not_yet(&path.child("user"));
+    }
+}
+
+/// The paths that the sources of a projected volume name, each as often as they do.
+fn projected_files(volume: &Value) -> Vec<&str> {
+    let parts = items(volume, "sources").iter().filter_map(Value::as_object);
+    let sources = parts.flat_map(serde_json::Map::values);
+    let named = sources.flat_map(|source| items(source, "items").iter().chain([source]));
+    named.filter_map(|it| it["path"].as_str()).collect()
+}
+
+/// A path that is only once among `all` of its volume.
+fn own_file(report: &mut Report, path: &Path<'_>, file: &str, all: &[&str]) {
+    file_path(report, path, file);
+    if all.iter().filter(|other| **other == file).count() > 1 {
+        report.duplicate(path, file);
     }
 }
 

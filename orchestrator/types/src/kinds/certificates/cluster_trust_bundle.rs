@@ -1,0 +1,158 @@
+//! ClusterTrustBundle: certificates of authorities that pods may trust, those of a signer or of nobody in particular (KEP-3257).
+//!
+//! A signer's bundles have its name before their own, so nobody takes a name that is another's. Whether the certificates are those of
+//! authorities is looked at by the API's admission; here is what can be told of the object.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::pem;
+use crate::resource::{Definition, Rules, Scope};
+use crate::selector::Field;
+use crate::table::{self, Column, NAME, NONE, string};
+use crate::validation::{Path, Report, signer, text};
+use crate::{GroupResource, names, object};
+
+/// `clustertrustbundles.certificates.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("certificates.k8s.io", "clustertrustbundles");
+
+/// Kubernetes' figure. All authorities that a browser knows take a quarter of it.
+const BUNDLE_BYTES: usize = 1024 * 1024;
+
+/// What the names of a signer's bundles begin with: `example.com:signer:`.
+#[must_use]
+pub fn prefix(signer: &str) -> String {
+    format!("{}:", signer.replace('/', ":"))
+}
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        ..Definition::new(RESOURCE, "ClusterTrustBundle", ClusterTrustBundle)
+            .selectable(vec![Field::path("spec.signerName")])
+    }
+}
+
+/// The reasons why a text is the name of no bundle, whatever its signer.
+pub(crate) fn name_reasons(name: &str) -> Vec<String> {
+    let parts: Vec<&str> = name.split(':').collect();
+    match parts[..] {
+        [_] | [_, _, _] => parts.into_iter().flat_map(names::dns_subdomain).collect(),
+        _ => vec!["must have the form 'name' or 'example.com:signer-name:name'".to_owned()],
+    }
+}
+
+struct ClusterTrustBundle;
+
+impl Rules for ClusterTrustBundle {
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        name_reasons(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let signer = text(spec, "signerName");
+        match old {
+            Some(old) => {
+                let before = text(&old["spec"], "signerName");
+                report.immutable(&path.child("signerName"), &signer.into(), &before.into());
+            }
+            None => belongs(report, object::name(object), signer),
+        }
+        anchors(report, &path.child("trustBundle"), text(spec, "trustBundle"));
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("SignerName", "Whose certificates it vouches for.")]
+    }
+
+    fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
+        vec![table::name(object), table::text(object, &["spec", "signerName"], NONE)]
+    }
+}
+
+/// The name says whose the bundle is.
+fn belongs(report: &mut Report, name: &str, signer: &str) {
+    let (metadata, spec) = (Path::Root.child("metadata"), Path::Root.child("spec"));
+    if signer.is_empty() {
+        if name.contains(':') {
+            report.invalid(&metadata.child("name"), name, "may have no ':' without a signerName");
+        }
+        return;
+    }
+    signer::name(report, &spec.child("signerName"), signer);
+    let prefix = prefix(signer);
+    if !name.starts_with(&prefix) {
+        let why = format!("must begin with {prefix:?}, after its signerName");
+        report.invalid(&metadata.child("name"), name, &why);
+    }
+}
+
+fn anchors(report: &mut Report, path: &Path<'_>, bundle: &str) {
+    if bundle.len() > BUNDLE_BYTES {
+        return report.too_long(path, &format!("may not be more than {BUNDLE_BYTES} bytes"));
+    }
+    let all = match pem::read(bundle) {
+        Ok(all) if all.is_empty() => return report.required(path, "must hold a certificate"),
+        Ok(all) => all,
+        Err(error) => return report.invalid(path, pem::OMITTED, &error.to_string()),
+    };
+    let mut seen = BTreeMap::new();
+    for (index, anchor) in all.iter().enumerate() {
+        if let Some(before) = seen.insert(anchor, index) {
+            return report.invalid(
+                path,
+                pem::OMITTED,
+                &format!("block {index} repeats block {before}"),
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::resource::of;
+    use crate::validation;
+
+    fn bundle(name: &str, signer: &str, anchors: &[u8]) -> Value {
+        let anchors = pem::write(anchors.iter().map(|anchor| vec![*anchor]));
+        json!({"metadata": {"name": name}, "spec": {"signerName": signer, "trustBundle": anchors}})
+    }
+
+    #[test]
+    fn a_bundle_is_named_after_its_signer_and_holds_each_anchor_once() {
+        let definition = &of("ClusterTrustBundle").definition;
+        for (bundle, cause) in [
+            (bundle("roots", "", &[1, 2]), None),
+            (bundle("a.b:c:v1", "a.b/c", &[1]), None),
+            (bundle("a.b:c:v1", "", &[1]), Some(("metadata.name", "without a signerName"))),
+            (bundle("a.b:cd:v1", "a.b/c", &[1]), Some(("metadata.name", "must begin with"))),
+            (bundle("a.b:c:d:e", "a.b/c", &[1]), Some(("metadata.name", "must have the form"))),
+            (bundle("a:c:v1", "a/c", &[1]), Some(("spec.signerName", "should be a domain"))),
+            (bundle("roots", "", &[]), Some(("spec.trustBundle", "must hold a certificate"))),
+            (bundle("roots", "", &[1, 2, 1]), Some(("spec.trustBundle", "2 repeats block 0"))),
+        ] {
+            match (&validation::create(definition, &bundle)[..], cause) {
+                ([], None) => {}
+                ([one], Some((field, why))) if one.field == field && one.message.contains(why) => {}
+                (causes, _) => panic!("{bundle}: {causes:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn anchors_change_and_the_signer_does_not() {
+        let definition = &of("ClusterTrustBundle").definition;
+        let old = bundle("a.b:c:v1", "a.b/c", &[1]);
+        assert_eq!(validation::update(definition, &bundle("a.b:c:v1", "a.b/c", &[2]), &old), []);
+        let causes = validation::update(definition, &bundle("a.b:c:v1", "", &[1]), &old);
+        let causes: Vec<String> = causes.iter().map(ToString::to_string).collect();
+        assert_eq!(causes, [r#"spec.signerName: Invalid value: "": field is immutable"#]);
+    }
+}
