@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use crate::adopt::{self, Found};
+use crate::certificates;
 use crate::config::AgentConfig;
 use crate::evictions;
 use crate::host::{AgentEnv, Host};
@@ -82,10 +83,12 @@ impl Agent {
             path: config.state_dir.clone(),
             source,
         })?;
-        let host = Arc::new(Host::new(config, env, capacity));
+        let (tell, news) = mpsc::unbounded_channel();
+        let host = Arc::new(Host::new(config, env, capacity, tell));
         let pods = Pods::start(Arc::clone(&host));
         tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        tokio::spawn(certificates::watch(news, Arc::downgrade(&pods)));
         let gauge = Gauge::start(Arc::clone(&host), Arc::downgrade(&pods));
         Ok(Self { host, pods, gauge, found: Arc::new(Mutex::new(Some(found))) })
     }

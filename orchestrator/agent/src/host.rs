@@ -6,12 +6,14 @@ use std::time::Instant;
 use jiff::Timestamp;
 use podium_pod::eviction::Evictions;
 use podium_types::Now;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 
+use crate::certificates::Certificates;
 use crate::config::AgentConfig;
 use crate::fields::FieldFacts;
 use crate::interface::{
-    EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink, TokenSource,
+    CertificateSource, EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink,
+    TokenSource,
 };
 use crate::node::Capacity;
 use crate::tokens::Tokens;
@@ -32,6 +34,8 @@ pub struct AgentEnv {
     pub images: Arc<dyn ImageStore>,
     /// Tokens of the pods' ServiceAccounts.
     pub tokens: Arc<dyn TokenSource>,
+    /// Certificates of the pods' own.
+    pub certificates: Arc<dyn CertificateSource>,
     /// Starts shims; [`crate::ProcessLauncher`] is the one that ships.
     pub launcher: Arc<dyn ShimLauncher>,
 }
@@ -43,6 +47,7 @@ pub(crate) struct Host {
     pub(crate) capacity: Capacity,
     pub(crate) volumes: Volumes,
     pub(crate) tokens: Arc<Tokens>,
+    pub(crate) certificates: Arc<Certificates>,
     pub(crate) starts: Semaphore,
     pub(crate) pulls: Semaphore,
     pub(crate) evictions: Mutex<Evictions>,
@@ -50,13 +55,22 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub(crate) fn new(config: AgentConfig, env: AgentEnv, capacity: Capacity) -> Self {
+    /// `news` takes the uids of pods whose certificates have changed.
+    pub(crate) fn new(
+        config: AgentConfig,
+        env: AgentEnv,
+        capacity: Capacity,
+        news: mpsc::UnboundedSender<String>,
+    ) -> Self {
+        let (source, events) = (Arc::clone(&env.certificates), Arc::clone(&env.events));
+        let certificates = Arc::new(Certificates::new(source, events, news));
         let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
         Self {
             starts: Semaphore::new(config.starts_at_once.max(1)),
             pulls: Semaphore::new(config.pulls_at_once.max(1)),
-            volumes: Volumes::new(&env.objects, &tokens),
+            volumes: Volumes::new(&env.objects, &tokens, &certificates),
             tokens,
+            certificates,
             evictions: Mutex::default(),
             origin: Instant::now(),
             capacity,

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use podium_pod::Occurrence;
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
-use podium_types::k8s::api::core::v1::{ConfigMap, Pod, PodStatus, Secret};
+use podium_types::k8s::api::core::v1::{
+    ConfigMap, Pod, PodCertificateProjection, PodStatus, Secret,
+};
 use thiserror::Error;
 
 /// A future that a trait object can return.
@@ -256,6 +258,72 @@ pub trait TokenSource: Send + Sync + 'static {
         pod: &'a PodRef,
         wish: &'a TokenWish,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>>;
+}
+
+/// What a pod wants a certificate for.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct CertificateWish {
+    /// The pod's ServiceAccount.
+    pub account: String,
+    /// The signer, the type of the key, and the rest that its volume says.
+    pub source: PodCertificateProjection,
+}
+
+/// A request that the API has taken.
+#[derive(Clone)]
+pub struct FiledRequest {
+    /// Its name, in the pod's namespace.
+    pub name: String,
+    /// The private key that was made for it: PKCS#8 in PEM.
+    pub key: String,
+}
+
+/// What a signer says to a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SignerAnswer {
+    /// Nothing yet.
+    Pending,
+    /// There is a certificate.
+    Issued {
+        /// It and those of its issuers, in PEM.
+        chain: String,
+        /// How long after the request was made the next is due.
+        refresh_after: Duration,
+    },
+    /// There will be none.
+    Refused {
+        /// `Denied` or `Failed`.
+        verdict: String,
+        /// For people.
+        message: String,
+    },
+    /// The request has been removed.
+    Gone,
+}
+
+/// Why a request could not be made, or looked at.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct CertificateError(
+    /// For people.
+    pub String,
+);
+
+/// Where pods' certificates come from.
+pub trait CertificateSource: Send + Sync + 'static {
+    /// Makes a new key, and a PodCertificateRequest for it.
+    fn request<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        wish: &'a CertificateWish,
+    ) -> BoxFuture<'a, Result<FiledRequest, CertificateError>>;
+
+    /// What has become of the request of this name so far.
+    fn answer<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<SignerAnswer, CertificateError>>;
 }
 
 /// Why a shim could not be started.

@@ -18,6 +18,7 @@
 
 mod adopt;
 mod agent;
+mod certificates;
 mod cgroup;
 mod config;
 mod container;
@@ -56,9 +57,10 @@ pub use agent::{Agent, AgentError};
 pub use config::{AgentConfig, Reserved};
 pub use host::AgentEnv;
 pub use interface::{
-    BoxFuture, Change, EventSink, ImageError, ImageStore, LaunchError, NetworkError, ObjectReader,
-    PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress, ShimLauncher, SinkError, StatusSink,
-    TokenError, TokenSource, TokenWish,
+    BoxFuture, CertificateError, CertificateSource, CertificateWish, Change, EventSink,
+    FiledRequest, ImageError, ImageStore, LaunchError, NetworkError, ObjectReader, PodNetwork,
+    PodRef, PodToken, PulledImage, ServiceAddress, ShimLauncher, SignerAnswer, SinkError,
+    StatusSink, TokenError, TokenSource, TokenWish,
 };
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};

@@ -42,6 +42,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
 pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
     let folders = VolumeFolders::of(&host.config, uid);
     host.tokens.forget(uid);
+    host.certificates.forget(uid);
     host.volumes.take_down(&folders).map_err(|error| error.to_string())?;
     for folder in ["containers", "etc"] {
         remove(&folders.pod.join(folder))?;

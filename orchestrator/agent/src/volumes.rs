@@ -30,6 +30,7 @@ use std::sync::Arc;
 use podium_types::k8s::api::core::v1::{Pod, Volume};
 use thiserror::Error;
 
+use crate::certificates::Certificates;
 use crate::config::AgentConfig;
 use crate::fields::FieldFacts;
 use crate::interface::ObjectReader;
@@ -103,7 +104,11 @@ pub(crate) struct Volumes {
 }
 
 impl Volumes {
-    pub(crate) fn new(objects: &Arc<dyn ObjectReader>, tokens: &Arc<Tokens>) -> Self {
+    pub(crate) fn new(
+        objects: &Arc<dyn ObjectReader>,
+        tokens: &Arc<Tokens>,
+        certificates: &Arc<Certificates>,
+    ) -> Self {
         let drivers: Vec<Box<dyn Driver>> = vec![
             Box::new(config_map::ConfigMapDriver { objects: Arc::clone(objects) }),
             Box::new(downward_api::DownwardApiDriver),
@@ -113,6 +118,7 @@ impl Volumes {
             Box::new(projected::ProjectedDriver {
                 objects: Arc::clone(objects),
                 tokens: Arc::clone(tokens),
+                certificates: Arc::clone(certificates),
             }),
             Box::new(secret::SecretDriver { objects: Arc::clone(objects) }),
         ];

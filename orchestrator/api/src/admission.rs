@@ -10,6 +10,7 @@ mod event_times;
 mod limit_range;
 mod node_limits;
 mod node_restriction;
+mod pod_certificates;
 pub mod pod_security;
 mod priority;
 mod runtime_class;
@@ -35,6 +36,7 @@ pub use event_times::EventTimes;
 pub use limit_range::LimitRanger;
 pub use node_limits::NodeLimits;
 pub use node_restriction::NodeRestriction;
+pub use pod_certificates::PodCertificates;
 pub use pod_security::PodSecurity;
 pub use priority::Priority;
 pub use runtime_class::RuntimeClasses;
@@ -167,6 +169,7 @@ impl Admission {
                 Arc::new(LimitRanger),
                 Arc::new(CertificateRequests),
                 Arc::new(TrustBundles),
+                Arc::new(PodCertificates),
                 Arc::new(PodSecurity::new(pods)),
             ],
         }

@@ -30,6 +30,8 @@ mod apply;
 mod behaviours;
 #[path = "pipeline/certificates.rs"]
 mod certificates;
+#[path = "pipeline/pod_certificates.rs"]
+mod pod_certificates;
 #[path = "pipeline/pod_parts.rs"]
 mod pod_parts;
 #[path = "pipeline/policy.rs"]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_types::k8s::api::certificates::v1::CertificateSigningRequest;
+use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey, Propagation, Step};
 
 use crate::controller::Controller;
@@ -16,6 +17,8 @@ use crate::world::{Change, World};
 const UNDECIDED: Duration = Duration::from_secs(24 * 3600);
 /// How long it is kept after the last word about it, so that its sender can take the certificate.
 const DECIDED: Duration = Duration::from_secs(3600);
+/// How long that of a pod is kept, whatever has come of it. Its node takes the answer within seconds, and asks anew if there was none.
+const OF_POD: Duration = Duration::from_secs(30 * 60);
 
 /// See the module.
 #[derive(Debug, Clone, Copy)]
@@ -27,20 +30,21 @@ impl Controller for CertificateCollector {
     }
 
     fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
-        let concerns = change.key.resource == CertificateSigningRequest::RESOURCE;
+        let requests = [CertificateSigningRequest::RESOURCE, resources::POD_CERTIFICATE_REQUESTS];
+        let concerns = requests.contains(&change.key.resource);
         if concerns { vec![(*change.key).clone()] } else { Vec::new() }
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
-        let request = world.get::<CertificateSigningRequest>(key);
-        let (Some(object), Some(request)) = (world.object(key), request) else { return plan };
-        if object.terminating() {
-            return plan;
-        }
-        let (since, kept) = match last_word(request) {
-            Some(said) => (said, DECIDED),
-            None => (object.metadata.created, UNDECIDED),
+        let Some(object) = world.object(key).filter(|it| !it.terminating()) else { return plan };
+        let created = object.metadata.created;
+        let (since, kept) = match CertificateSigningRequest::of(&object.view) {
+            Some(request) => {
+                last_word(request).map_or((created, UNDECIDED), |said| (said, DECIDED))
+            }
+            None if key.resource == resources::POD_CERTIFICATE_REQUESTS => (created, OF_POD),
+            None => return plan,
         };
         let left = kept.saturating_sub(elapsed(since, now));
         if !left.is_zero() {
@@ -80,6 +84,22 @@ mod tests {
         world.apply(&ObjectEvent::put(key.clone(), 1, request.to_string().as_bytes()));
         let wall = "2026-11-21T10:00:00Z".parse().expect("a time");
         CertificateCollector.plan(&world, &key, Now { monotonic: Duration::ZERO, wall })
+    }
+
+    #[test]
+    fn requests_of_pods_go_after_half_an_hour() {
+        let key = ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, "default", "r");
+        let request =
+            json!({"metadata": {"uid": "u", "creationTimestamp": "2026-11-21T10:00:00Z"}});
+        let mut world = World::new();
+        world.apply(&ObjectEvent::put(key.clone(), 1, request.to_string().as_bytes()));
+        let at = |time: &str| {
+            let now = Now { monotonic: Duration::ZERO, wall: time.parse().expect("a time") };
+            let plan = CertificateCollector.plan(&world, &key, now);
+            (plan.wake_after, plan.steps.len())
+        };
+        assert_eq!(at("2026-11-21T10:29:00Z"), (Some(Duration::from_secs(60)), 0));
+        assert_eq!(at("2026-11-21T10:30:00Z"), (None, 1));
     }
 
     #[test]

@@ -49,6 +49,7 @@ use crate::name;
 use crate::network::{Network, SharedDataplane};
 use crate::os::Os;
 use crate::overlay::{self, Following, Published};
+use crate::pod_certificates::PodCertificates;
 use crate::prover::Prover;
 use crate::recovery::Recoverer;
 use crate::references::Replica;
@@ -463,6 +464,10 @@ impl Parts {
             network: Arc::new(network),
             images: Arc::new(LocalImages::new(images, neighbourhood)),
             tokens: Arc::new(PodTokens { client: Arc::clone(&self.client) }),
+            certificates: Arc::new(PodCertificates {
+                client: Arc::clone(&self.client),
+                node: self.name.clone(),
+            }),
             launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
         };
         Agent::start(config, env).await.context("start the agent")

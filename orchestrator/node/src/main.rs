@@ -46,6 +46,7 @@ mod name;
 mod network;
 mod os;
 mod overlay;
+mod pod_certificates;
 mod prover;
 mod recovery;
 mod references;

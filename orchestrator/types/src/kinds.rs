@@ -76,6 +76,7 @@ kinds! {
     certificates with pem {
         CERTIFICATE_SIGNING_REQUESTS = certificate_signing_request: certificates::v1::CertificateSigningRequest;
         CLUSTER_TRUST_BUNDLES = cluster_trust_bundle: certificates::v1::ClusterTrustBundle;
+        POD_CERTIFICATE_REQUESTS = pod_certificate_request: certificates::v1::PodCertificateRequest;
     }
     discovery {
         ENDPOINT_SLICES = endpoint_slice: discovery::v1::EndpointSlice;

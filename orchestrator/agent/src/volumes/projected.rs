@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use podium_types::k8s::api::core::v1::{ServiceAccountTokenProjection, Volume, VolumeProjection};
+use podium_types::k8s::api::core::v1::{
+    PodCertificateProjection, ServiceAccountTokenProjection, Volume, VolumeProjection,
+};
 
 use super::driver::Driver;
 use super::object_files::{self, Selection, mode_of};
@@ -11,7 +13,8 @@ use super::payload::{self, File, Files};
 use super::{
     LocalVolume, Published, Request, VolumeError, config_map, downward_api, secret, trust_bundle,
 };
-use crate::interface::{ObjectReader, PodRef, TokenWish};
+use crate::certificates::{Certificates, Credential};
+use crate::interface::{CertificateWish, ObjectReader, PodRef, TokenWish};
 use crate::tokens::Tokens;
 
 /// The life of a token that nobody says; the API sets it in every pod.
@@ -20,6 +23,7 @@ const DEFAULT_SECONDS: i64 = 3600;
 pub(super) struct ProjectedDriver {
     pub(super) objects: Arc<dyn ObjectReader>,
     pub(super) tokens: Arc<Tokens>,
+    pub(super) certificates: Arc<Certificates>,
 }
 
 impl Driver for ProjectedDriver {
@@ -38,10 +42,17 @@ impl Driver for ProjectedDriver {
     ) -> Result<Published, VolumeError> {
         let source = Request::source(request.volume.projected.as_ref())?;
         let mut files = Files::new();
-        for part in source.sources.iter().flatten() {
+        for (index, part) in source.sources.iter().flatten().enumerate() {
             if let Some(part) = &part.service_account_token {
                 let file = self.token(request, part, source.default_mode, &local.in_memory())?;
                 files.insert(part.path.clone(), file);
+                continue;
+            }
+            if let Some(part) = &part.pod_certificate {
+                let mode = mode_of(source.default_mode);
+                for (path, text) in self.credential(request, index, part, &local.in_memory())? {
+                    files.insert(path, File { content: text.into_bytes(), mode });
+                }
                 continue;
             }
             files.extend(self.files(request, part, source.default_mode)?);
@@ -62,10 +73,8 @@ impl ProjectedDriver {
         mode: Option<i32>,
         volume: &Path,
     ) -> Result<File, VolumeError> {
-        let spec = request.pod.spec.as_ref();
-        let account = spec.and_then(|spec| spec.service_account_name.clone());
         let wish = TokenWish {
-            account: account.unwrap_or_default(),
+            account: account_of(request),
             audience: part.audience.clone().unwrap_or_default(),
             seconds: part.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
         };
@@ -74,6 +83,35 @@ impl ProjectedDriver {
         let token = token
             .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
         Ok(File { content: token.into_bytes(), mode: mode_of(mode) })
+    }
+
+    /// The paths of a key and its certificates, with their texts; those that the volume has if there are no others.
+    fn credential(
+        &self,
+        request: &Request<'_>,
+        index: usize,
+        part: &PodCertificateProjection,
+        volume: &Path,
+    ) -> Result<Vec<(String, String)>, VolumeError> {
+        let wish = CertificateWish { account: account_of(request), source: part.clone() };
+        let place = (request.volume.name.clone(), index);
+        let paths = [&part.credential_bundle_path, &part.key_path, &part.certificate_chain_path];
+        let paths = paths.map(|path| path.clone().filter(|path| !path.is_empty())).into_iter();
+        match self.certificates.get(&PodRef::of(request.pod), place, wish) {
+            Ok(Credential { key, chain }) => {
+                let texts = [format!("{key}{chain}"), key, chain];
+                Ok(paths.zip(texts).filter_map(|(path, text)| Some((path?, text))).collect())
+            }
+            Err(why) => {
+                let present = |path: String| payload::present(volume, &path).map(|it| (path, it));
+                paths.flatten().map(present).collect::<Option<_>>().ok_or_else(|| {
+                    let signer = &part.signer_name;
+                    VolumeError::Missing(format!(
+                        "no certificate from the signer {signer:?}: {why}"
+                    ))
+                })
+            }
+        }
     }
 
     fn files(
@@ -102,4 +140,9 @@ impl ProjectedDriver {
         }
         Err(VolumeError::Unsupported("projected".to_owned()))
     }
+}
+
+fn account_of(request: &Request<'_>) -> String {
+    let spec = request.pod.spec.as_ref();
+    spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default()
 }

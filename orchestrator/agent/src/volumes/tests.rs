@@ -84,7 +84,8 @@ impl Node {
             VolumeFolders { pod: of("pod"), disk: of("pod/volumes"), memory: of("memory") };
         let objects = Arc::new(Objects { map: Mutex::new(Some(map)) });
         let reader: Arc<dyn ObjectReader> = objects.clone();
-        let volumes = Volumes::new(&reader, &Arc::new(Tokens::new(Arc::new(NoTokens))));
+        let tokens = Arc::new(Tokens::new(Arc::new(NoTokens)));
+        let volumes = Volumes::new(&reader, &tokens, &crate::certificates::tests::none());
         Self { dir, folders, objects, volumes }
     }
 
@@ -209,6 +210,21 @@ fn chosen_trust_bundles_become_one_file_with_each_anchor_once() {
         let refusal = node.set_up(&with(source)).expect_err("a refusal");
         assert!(refusal.ends_with(why), "{refusal}");
     }
+}
+
+#[tokio::test]
+async fn a_pod_keeps_the_certificate_of_an_earlier_run_while_there_is_no_other() {
+    let node = Node::with(json!({"key": "old key", "chain": "old chain"}));
+    let with = |source: Value| pod(json!([{"name": "v", "projected": {"sources": [source]}}]));
+    let source = json!({"signerName": "a.b/c", "keyType": "ED25519", "keyPath": "key", "certificateChainPath": "chain"});
+    let certified = with(json!({"podCertificate": source}));
+    let refusal = node.set_up(&certified).expect_err("it has none");
+    assert!(refusal.contains("no certificate from the signer \"a.b/c\""), "{refusal}");
+    // The files, as that run has left them.
+    node.path(&with(json!({"configMap": {"name": "conf"}})));
+    let volume = node.path(&certified);
+    let read = |name| fs::read_to_string(volume.join(name)).expect("a file");
+    assert_eq!(["key", "chain"].map(read), ["old key", "old chain"]);
 }
 
 #[test]

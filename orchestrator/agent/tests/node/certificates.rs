@@ -1,8 +1,9 @@
 //! Pods that have certificates in their volumes.
 
 use std::fs;
+use std::time::Duration;
 
-use podium_agent::Change;
+use podium_agent::{Change, SignerAnswer};
 use podium_types::kinds::certificates::pem;
 use serde_json::{Value, json};
 
@@ -37,4 +38,45 @@ async fn pod_waits_for_its_trust_bundle_and_sees_it_change() {
         machine.wait("the file", |_| file(&machine, "roots.pem") == text).await;
         machine.wait_running("u", "c", 0).await;
     }
+}
+
+fn certified() -> Value {
+    projecting(json!({"podCertificate": {
+        "signerName": "a.b/c", "keyType": "ED25519",
+        "credentialBundlePath": "both", "keyPath": "key", "certificateChainPath": "chain",
+    }}))
+}
+
+/// Signers give this to the request that waits, and nothing to the next.
+fn issue(machine: &Machine, chain: &str, refresh_after: Duration) {
+    let answer = SignerAnswer::Issued { chain: chain.to_owned(), refresh_after };
+    machine.known(|known| known.answer = Some(answer));
+}
+
+#[tokio::test]
+async fn pod_waits_for_its_certificate_and_gets_the_next_with_another_key() {
+    let machine = Machine::new();
+    let agent = machine.agent().await;
+    agent.take(Change::Pod(machine.create("u", certified()))).await;
+    machine.wait("an event", |known| has_told(known, "FailedMount", "not answered yet")).await;
+    issue(&machine, "first\n", Duration::ZERO);
+    machine.wait_running("u", "c", 0).await;
+    let files = || ["both", "key", "chain"].map(|name| file(&machine, name));
+    assert_eq!(files(), ["ED25519 1\nfirst\n", "ED25519 1\n", "first\n"]);
+    issue(&machine, "second\n", Duration::from_secs(3600));
+    machine
+        .wait("the next", |_| files() == ["ED25519 2\nsecond\n", "ED25519 2\n", "second\n"])
+        .await;
+}
+
+#[tokio::test]
+async fn pod_is_told_that_its_certificate_is_denied() {
+    let machine = Machine::new();
+    let (verdict, message) = ("Denied".to_owned(), "not you".to_owned());
+    machine.known(|known| known.answer = Some(SignerAnswer::Refused { verdict, message }));
+    let agent = machine.agent().await;
+    agent.take(Change::Pod(machine.create("u", certified()))).await;
+    let told = |known: &Known| ["Denied", "FailedMount"].map(|it| has_told(known, it, "not you"));
+    machine.wait("both events", |known| told(known) == [true; 2]).await;
+    assert_eq!(machine.known(|known| (known.requests, known.attached.len())), (1, 0));
 }

@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use podium_agent::{
-    Agent, AgentConfig, AgentEnv, BoxFuture, Change, EventSink, ImageError, ImageStore,
-    NetworkError, ObjectReader, PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress,
-    SinkError, StatusSink, TokenError, TokenSource, TokenWish,
+    Agent, AgentConfig, AgentEnv, BoxFuture, CertificateError, CertificateSource, CertificateWish,
+    Change, EventSink, FiledRequest, ImageError, ImageStore, NetworkError, ObjectReader,
+    PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress, SignerAnswer, SinkError, StatusSink,
+    TokenError, TokenSource, TokenWish,
 };
 use podium_pod::{Occurrence, merge_status};
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
@@ -33,6 +34,9 @@ pub(crate) struct Known {
     pub(crate) api_is_down: bool,
     pub(crate) tokens: usize,
     pub(crate) token_life: Option<Duration>,
+    pub(crate) requests: usize,
+    /// What is said to the next request that is looked at, and to no other.
+    pub(crate) answer: Option<SignerAnswer>,
     pub(crate) writes: usize,
 }
 
@@ -80,6 +84,7 @@ impl Machine {
             events: around.clone(),
             network: around.clone(),
             images: around.clone(),
+            certificates: around.clone(),
             tokens: around,
             launcher: Arc::new(self.shims.clone()),
         };
@@ -257,6 +262,29 @@ impl TokenSource for Machine {
             Ok(PodToken { text, life })
         });
         Box::pin(std::future::ready(token))
+    }
+}
+
+impl CertificateSource for Machine {
+    fn request<'a>(
+        &'a self,
+        _pod: &'a PodRef,
+        wish: &'a CertificateWish,
+    ) -> BoxFuture<'a, Result<FiledRequest, CertificateError>> {
+        let key = self.known(|known| {
+            known.requests += 1;
+            format!("{} {}\n", wish.source.key_type, known.requests)
+        });
+        Box::pin(std::future::ready(Ok(FiledRequest { name: "r".to_owned(), key })))
+    }
+
+    fn answer<'a>(
+        &'a self,
+        _pod: &'a PodRef,
+        _name: &'a str,
+    ) -> BoxFuture<'a, Result<SignerAnswer, CertificateError>> {
+        let answer = self.known(|known| known.answer.take());
+        Box::pin(std::future::ready(Ok(answer.unwrap_or(SignerAnswer::Pending))))
     }
 }
 

@@ -47,7 +47,15 @@ impl CertificateRequest {
         if pem.label != "CERTIFICATE REQUEST" {
             return Err(RequestError::Form);
         }
-        let read = X509CertificationRequest::from_der(&pem.contents);
+        Self::from_der(&pem.contents)
+    }
+
+    /// Reads a request that is not wrapped in PEM, as those for pods are.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn from_der(der: &[u8]) -> Result<Self, RequestError> {
+        let read = X509CertificationRequest::from_der(der);
         let (_, request) = read.map_err(|_| RequestError::Unreadable)?;
         request.verify_signature().map_err(|_| RequestError::Signature)?;
         let info = &request.certification_request_info;

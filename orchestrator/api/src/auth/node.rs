@@ -2,7 +2,7 @@
 //!
 //! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, Nodes and Machines; the pods
 //! that are bound to it, and the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease
-//! and the status of its pods, removes its pods, asks for their tokens, and makes Events and counts them up.
+//! and the status of its pods, removes its pods, asks for their tokens and certificates, and makes Events and counts them up.
 //!
 //! A certificate outlives the machine that has it, and names are given again: who has proven which machine it is must still be
 //! the one of that name.
@@ -103,9 +103,18 @@ pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Res
     }
     if *resource == resources::PODS {
         return match (asked.subresource, verb) {
-            ("" | "status", "get") => read_pod(node, asked, state),
-            ("", "list" | "watch") => select_pods(node, asked),
+            ("" | "status", "get") => read_bound(node, asked, state),
+            ("", "list" | "watch") => select_bound(node, asked),
             ("", "delete") | ("status", "update" | "patch") => Ok(()),
+            _ => Err(String::new()),
+        };
+    }
+    if *resource == resources::POD_CERTIFICATE_REQUESTS {
+        return match (asked.subresource, verb) {
+            // Whether it is for a pod of the node is in the request.
+            ("", "create") => Ok(()),
+            ("", "get") => read_bound(node, asked, state),
+            ("", "list" | "watch") => select_bound(node, asked),
             _ => Err(String::new()),
         };
     }
@@ -141,12 +150,17 @@ fn single(asked: Asked<'_>) -> Option<String> {
     (!asked.namespace.is_empty()).then(|| name.to_owned())
 }
 
-/// A pod that is bound to the node; that there is none of the name, the node may know.
-fn read_pod(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
-    let key = ObjectKey::new(resources::PODS, asked.namespace, asked.name);
+/// A pod that is bound to the node, or a request for its certificate.
+fn read_bound(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(asked.resource.stored_as().clone(), asked.namespace, asked.name);
+    is_own(node, &key, state)
+}
+
+/// An object whose `spec.nodeName` is the node; that there is none of the name, the node may know.
+fn is_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), String> {
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
-    let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-    if is_bound_to(&pod, node) { Ok(()) } else { Err(unrelated(node)) }
+    let object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    if is_bound_to(&object, node) { Ok(()) } else { Err(unrelated(node)) }
 }
 
 /// One about the node or a pod of it. That a pod is gone hides nothing: what it did on the node was the node's to tell.
@@ -158,19 +172,19 @@ fn read_event(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> 
     match about("kind") {
         "Node" if about("name") == node => Ok(()),
         "Pod" => {
-            let (namespace, name) = (about("namespace"), about("name"));
-            read_pod(node, Asked { namespace, name, ..asked }, state)
+            is_own(node, &ObjectKey::new(resources::PODS, about("namespace"), about("name")), state)
         }
         _ => Err(unrelated(node)),
     }
 }
 
-fn select_pods(node: &str, asked: Asked<'_>) -> Result<(), String> {
+fn select_bound(node: &str, asked: Asked<'_>) -> Result<(), String> {
     let selector = FieldSelector::parse(asked.resource, asked.fields);
     if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
         return Ok(());
     }
-    Err(format!("can only list/watch pods with the field selector spec.nodeName={node}"))
+    let what = &asked.resource.names.resource;
+    Err(format!("can only list/watch {what} with the field selector spec.nodeName={node}"))
 }
 
 /// Whether a pod on the node names the ConfigMap or Secret.

@@ -51,6 +51,8 @@ pub(super) fn limit(
     .contains(resource);
     match growth {
         _ if *resource == resources::EVENTS => Some(quota / 4 * 3),
+        // Nodes make these, and one that makes many must not keep everybody else from writing either.
+        Growth::New if *resource == resources::POD_CERTIFICATE_REQUESTS => Some(quota / 8 * 7),
         _ if *resource == resources::LEASES && is_own => None,
         Growth::By(bytes) if is_own || bytes <= SMALL_BYTES => Some(reserve),
         Growth::New if is_own && !is_wanted => Some(reserve),
@@ -173,6 +175,7 @@ mod tests {
         let node = User::node("n1", None);
         for (user, resource, growth, expected) in [
             (&admin, resources::CONFIG_MAPS, Growth::New, Some(400)),
+            (&node, resources::POD_CERTIFICATE_REQUESTS, Growth::New, Some(350)),
             (&admin, resources::CONFIG_MAPS, Growth::By(10_000), Some(400)),
             (&admin, resources::DEPLOYMENTS, Growth::By(1), Some(500)),
             (&controller, resources::PODS, Growth::New, Some(400)),

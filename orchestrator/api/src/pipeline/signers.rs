@@ -49,8 +49,9 @@ fn deed(
         let is_same = |old| said.iter().all(|path| object::at(old, path) == object::at(new, path));
         return (!stored.is_some_and(is_same)).then_some(("attest", "bundles"));
     }
+    let requests = [resources::CERTIFICATE_SIGNING_REQUESTS, resources::POD_CERTIFICATE_REQUESTS];
     match target.part_name() {
-        _ if *resource != resources::CERTIFICATE_SIGNING_REQUESTS => None,
+        _ if !requests.contains(resource) => None,
         "" => None,
         APPROVAL => Some(("approve", "requests")),
         _ => Some(("sign", "requests")),

@@ -71,6 +71,42 @@ fn example(resource: &str) -> Value {
     }
 }
 
+/// A request of the node `signed` for a pod of it, which are made for that.
+async fn pod_certificate_request(server: &Running) -> Value {
+    let uid = async |collection: &str, mut object: Value| {
+        object["metadata"] = json!({"name": "signed"});
+        let path = format!("/api/v1/{collection}");
+        let (code, _, text) = server.call("POST", &path, &[], &object.to_string()).await;
+        assert_eq!(code, 201, "{text}");
+        object::uid(&parsed(&text)).to_owned()
+    };
+    let node = uid("nodes", json!({})).await;
+    let account = uid("namespaces/default/serviceaccounts", json!({})).await;
+    let source = json!({"signerName": "a.b/c", "keyType": "ECDSAP256", "keyPath": "key"});
+    let pod = json!({"spec": {
+        "nodeName": "signed", "serviceAccountName": "signed", "containers": [{"name": "c", "image": "i"}],
+        "volumes": [{"name": "v", "projected": {"sources": [{"podCertificate": source}]}}],
+    }});
+    let pod = uid("namespaces/default/pods", pod).await;
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let request = rcgen::CertificateParams::default().serialize_request(&key).expect("a request");
+    let request = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, request.der());
+    json!({"spec": {
+        "signerName": "a.b/c", "stubPKCS10Request": request, "podName": "signed", "podUID": pod,
+        "nodeName": "signed", "nodeUID": node, "serviceAccountName": "signed", "serviceAccountUID": account,
+    }})
+}
+
+/// Who makes objects, where an administrator may not.
+fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
+    match resource {
+        "podcertificaterequests" => {
+            &[("impersonate-user", "system:node:signed"), ("impersonate-group", "system:nodes")]
+        }
+        _ => &[],
+    }
+}
+
 /// What objects may be called.
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
@@ -119,7 +155,7 @@ impl Kind<'_> {
         for name in names {
             let mut object = example.clone();
             object["metadata"] = json!({"name": name, "labels": {"life": "told"}});
-            let made = self.call("POST", "", &[], &object).await;
+            let made = self.call("POST", "", maker(self.name), &object).await;
             assert_eq!(made["kind"], self.row["kind"]);
             // A quota is counted meanwhile, so it is another version of the same object.
             let found = self.call("GET", &format!("/{name}"), &[], &Value::Null).await;
@@ -212,7 +248,11 @@ async fn every_kind_goes_through_its_life() {
             if kind.has("watch") {
                 let example_of =
                     if path.ends_with("events.k8s.io/v1") { "events.k8s.io" } else { name };
-                kind.live(example(example_of), &names(name), &parts).await;
+                let example = match example_of {
+                    "podcertificaterequests" => pod_certificate_request(&server).await,
+                    other => example(other),
+                };
+                kind.live(example, &names(name), &parts).await;
                 lives += 1;
             }
         }

@@ -32,3 +32,30 @@ fn trust_bundles_are_chosen_by_name_or_by_signer() {
         assert_eq!(wrong("clusterTrustBundle", &source), cause.as_slice(), "{source}");
     }
 }
+
+#[test]
+fn a_pod_certificate_has_a_signer_a_key_that_nodes_can_make_and_a_file() {
+    for (more, cause) in [
+        (json!({"credentialBundlePath": "b", "certificateChainPath": "c"}), None),
+        (json!({"maxExpirationSeconds": 7_862_400, "userAnnotations": {"a.b/c": "d"}}), None),
+        (json!({"keyPath": ""}), Some(": Required value")),
+        (json!({"keyPath": "taken"}), Some(".keyPath: Duplicate value")),
+        (json!({"credentialBundlePath": "/b"}), Some(".credentialBundlePath: Invalid value")),
+        (json!({"keyType": "RSA4096"}), Some(".keyType: Forbidden")),
+        (json!({"keyType": "ECDSAP521"}), Some(".keyType: Forbidden")),
+        (json!({"keyType": "DSA"}), Some(".keyType: Unsupported value")),
+        (json!({"signerName": ""}), Some(".signerName: Required value")),
+        (json!({"userAnnotations": {"c": "d"}}), Some(".userAnnotations: Invalid value")),
+        (
+            json!({"signerName": "kubernetes.io/a", "maxExpirationSeconds": 86401}),
+            Some(".maxExpirationSeconds: Invalid value"),
+        ),
+        (json!({"user": 7}), Some(".user: Forbidden")),
+    ] {
+        let mut source = json!({"signerName": "a.b/c", "keyType": "ED25519", "keyPath": "k"});
+        for (field, value) in more.as_object().expect("fields") {
+            source[field] = value.clone();
+        }
+        assert_eq!(wrong("podCertificate", &source), cause.as_slice(), "{source}");
+    }
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::environment;
-use crate::kinds::certificates::cluster_trust_bundle;
+use crate::kinds::certificates::{cluster_trust_bundle, pod_certificate_request};
 use crate::names;
 use crate::quantity;
 use crate::validation::selector::label_selector;
@@ -25,6 +25,8 @@ const HOST_PATH_TYPES: [&str; 8] = [
     "FileOrCreate",
     "Socket",
 ];
+/// Where the source `podCertificate` puts what it has.
+const CREDENTIAL_FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certificateChainPath"];
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
 /// The names of all volumes, whether valid or not, for containers to refer to.
@@ -177,12 +179,12 @@ fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
                 "downwardAPI" => downward(report, &path, source),
                 "serviceAccountToken" => token(report, &path, source),
                 "clusterTrustBundle" => trust_bundle(report, &path, source, &all),
+                "podCertificate" => certificate(report, &path, source, &all),
                 _ => report.not_yet(&path),
             }
         }
         if count == 0 {
-            let sources =
-                "configMap, secret, downwardAPI, serviceAccountToken and clusterTrustBundle";
+            let sources = "configMap, secret, downwardAPI, serviceAccountToken, clusterTrustBundle and podCertificate";
             report.required(&path, &format!("must specify one of {sources}"));
         }
     }
@@ -213,12 +215,35 @@ fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&st
     }
 }
 
+fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
+    pod_certificate_request::validate_wish(report, path, source, "userAnnotations");
+    let (key, made) = (path.child("keyType"), ["ECDSAP256", "ECDSAP384", "ED25519"]);
+    match text(source, "keyType") {
+        "" => report.required(&key, ""),
+        other @ ("ECDSAP521" | "RSA3072" | "RSA4096") => {
+            let why = format!("{other} is not supported by Podium yet; {} are", made.join(", "));
+            report.forbidden(&key, &why);
+        }
+        _ => report.one_of(&key, &source["keyType"], &made),
+    }
+    let mut named =
+        CREDENTIAL_FILES.into_iter().filter(|it| !text(source, it).is_empty()).peekable();
+    if named.peek().is_none() {
+        report.required(path, &format!("must specify one of {}", CREDENTIAL_FILES.join(", ")));
+    }
+    named.for_each(|field| own_file(report, &path.child(field), text(source, field), all));
+    if !source["user"].is_null() {
+        report.not_yet(&path.child("user"));
+    }
+}
+
 /// The paths that the sources of a projected volume name, each as often as they do.
 fn projected_files(volume: &Value) -> Vec<&str> {
     let parts = items(volume, "sources").iter().filter_map(Value::as_object);
     let sources = parts.flat_map(serde_json::Map::values);
     let named = sources.flat_map(|source| items(source, "items").iter().chain([source]));
-    named.filter_map(|it| it["path"].as_str()).collect()
+    let fields = || CREDENTIAL_FILES.into_iter().chain(["path"]);
+    named.flat_map(|it| fields().filter_map(move |field| it[field].as_str())).collect()
 }
 
 /// A path that is only once among `all` of its volume.

@@ -1,0 +1,288 @@
+//! PodCertificateRequest: a node has made a key for one of its pods, and asks a signer for a certificate (KEP-4317).
+//!
+//! ```text
+//!  made by the node: the key, the pod, its signer ──► status, once: Issued with the chain and its times, or Denied, or Failed
+//! ```
+//!
+//! Nobody approves in between. That the pod is the node's, and what the request and the chain say in DER, is looked at by the API's
+//! admission; here is what can be told of the object.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::certificate_signing_request::{DENIED, FAILED};
+use crate::object::{child_mut, list_at, map_of};
+use crate::resource::{Definition, Rules, Subresource};
+use crate::schema::{Mark, by};
+use crate::selector::Field;
+use crate::table::{self, Column, NAME, condition, pairs, string};
+use crate::time::time_of;
+use crate::validation::{Path, Report, entries, items, signer, text};
+use crate::{GroupResource, defaults, names};
+
+/// `podcertificaterequests.certificates.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("certificates.k8s.io", "podcertificaterequests");
+
+/// The condition of a request that has its certificate.
+pub const ISSUED: &str = "Issued";
+/// What a signer can answer.
+const VERDICTS: [&str; 3] = [DENIED, FAILED, ISSUED];
+/// What comes with [`ISSUED`], and with nothing else.
+const ISSUE: [&str; 4] = ["certificateChain", "notBefore", "beginRefreshAt", "notAfter"];
+
+/// The shortest life of a certificate. This and all that follow are Kubernetes' figures.
+const SECONDS_MIN: i64 = 3600;
+/// The longest life where nobody says, and that which Kubernetes' own signers can be asked for.
+const SECONDS_DAY: i64 = 24 * 3600;
+const SECONDS_MAX: i64 = 91 * SECONDS_DAY;
+/// A certificate is replaced no nearer to either of its ends.
+const MARGIN_SECONDS: i64 = 600;
+const REQUEST_BYTES: usize = 10 * 1024;
+const CHAIN_BYTES: usize = 100 * 1024;
+const ANNOTATIONS_BYTES: usize = 256 * 1024;
+
+const MERGE: &[Mark] = &[("PodCertificateRequestStatus", "conditions", by("type"))];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let fields = ["spec.signerName", "spec.podName", "spec.nodeName"].map(Field::path);
+    Definition {
+        subresources: vec![Subresource::status()],
+        merge_marks: MERGE,
+        ..Definition::new(RESOURCE, "PodCertificateRequest", PodCertificateRequest)
+            .selectable(fields.to_vec())
+    }
+}
+
+/// What a request has from the source of a pod's volume: the signer, the life, and what stands in the field `notes`.
+pub(crate) fn validate_wish(report: &mut Report, path: &Path<'_>, wish: &Value, notes: &str) {
+    let name = text(wish, "signerName");
+    signer::name(report, &path.child("signerName"), name);
+    let domain = name.split('/').next().unwrap_or_default();
+    let is_reserved = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
+    let most = if is_reserved { SECONDS_DAY } else { SECONDS_MAX };
+    let seconds = wish["maxExpirationSeconds"].as_i64();
+    if let Some(seconds) = seconds.filter(|seconds| !(SECONDS_MIN..=most).contains(seconds)) {
+        let why = format!("must be between {SECONDS_MIN} and {most}, inclusive");
+        report.invalid(&path.child("maxExpirationSeconds"), seconds, &why);
+    }
+    let (path, mut bytes) = (path.child(notes), 0);
+    for (key, value) in entries(wish, notes) {
+        report.reasons(&path, key, names::qualified_name(&key.to_lowercase()));
+        if !key.contains('/') {
+            report.invalid(&path, key, "must have a domain before it, as in 'example.com/name'");
+        }
+        bytes += key.len() + value.as_str().map_or(0, str::len);
+    }
+    if bytes > ANNOTATIONS_BYTES {
+        report.too_long(&path, &format!("may not be more than {ANNOTATIONS_BYTES} bytes"));
+    }
+}
+
+struct PodCertificateRequest;
+
+impl Rules for PodCertificateRequest {
+    fn set_defaults(&self, object: &mut Value) {
+        defaults::absent(child_mut(map_of(object), "spec"), "maxExpirationSeconds", SECONDS_DAY);
+    }
+
+    /// Nobody makes a request that is answered already.
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({}));
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        if let Some(old) = old {
+            return report.immutable(&path, spec, &old["spec"]);
+        }
+        validate_wish(report, &path, spec, "unverifiedUserAnnotations");
+        for field in ["podName", "serviceAccountName", "nodeName"] {
+            report.name(&path.child(field), &spec[field], names::dns_subdomain);
+        }
+        for field in ["podUID", "serviceAccountUID", "nodeUID", "stubPKCS10Request"] {
+            if text(spec, field).is_empty() {
+                report.required(&path.child(field), "");
+            }
+        }
+        // Four letters of base64 are three bytes.
+        if text(spec, "stubPKCS10Request").len() / 4 * 3 > REQUEST_BYTES {
+            let why = format!("may not be more than {REQUEST_BYTES} bytes");
+            report.too_long(&path.child("stubPKCS10Request"), &why);
+        }
+    }
+
+    fn validate_part(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        if !list_at(old, &["status", "conditions"]).is_empty() {
+            if *status != old["status"] {
+                report.forbidden(&path, "may not change once the request is answered");
+            }
+            return;
+        }
+        conditions(report, &path.child("conditions"), items(status, "conditions"));
+        let is_issued = condition(object, ISSUED) == Some(true);
+        for field in ISSUE {
+            match (is_issued, text(status, field).is_empty()) {
+                (true, true) => report.required(&path.child(field), ""),
+                (false, false) => {
+                    report.forbidden(&path.child(field), "may only be set with Issued");
+                }
+                (true, false) | (false, true) => {}
+            }
+        }
+        if text(status, "certificateChain").len() > CHAIN_BYTES {
+            let why = format!("may not be more than {CHAIN_BYTES} bytes");
+            report.too_long(&path.child("certificateChain"), &why);
+        }
+        let most = object["spec"]["maxExpirationSeconds"].as_i64().unwrap_or(SECONDS_DAY);
+        times(report, &path, status, most);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("PodName", "Which pod is to have the certificate."),
+            string("ServiceAccountName", "Who that pod is."),
+            string("NodeName", "Where it runs."),
+            string("SignerName", "Who is to sign it."),
+            string("State", "What the signer has answered."),
+            string("UnverifiedUserAnnotations", "What the pod's author tells the signer.").wide(),
+        ]
+    }
+
+    fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
+        let of_spec = |field| table::text(object, &["spec", field], "");
+        let verdict = VERDICTS.into_iter().find(|kind| condition(object, kind) == Some(true));
+        vec![
+            table::name(object),
+            of_spec("podName"),
+            of_spec("serviceAccountName"),
+            of_spec("nodeName"),
+            of_spec("signerName"),
+            verdict.unwrap_or("Pending").into(),
+            pairs(&object["spec"]["unverifiedUserAnnotations"]).into(),
+        ]
+    }
+}
+
+/// One verdict, or none yet.
+fn conditions(report: &mut Report, list: &Path<'_>, conditions: &[Value]) {
+    if conditions.len() > 1 {
+        report.too_many(list, conditions.len(), 1);
+    }
+    for (index, condition) in conditions.iter().enumerate() {
+        let path = list.index(index);
+        for field in ["type", "status", "reason", "lastTransitionTime"] {
+            if text(condition, field).is_empty() {
+                report.required(&path.child(field), "");
+            }
+        }
+        report.one_of(&path.child("type"), &condition["type"], &VERDICTS);
+        report.one_of(&path.child("status"), &condition["status"], &["True"]);
+    }
+}
+
+fn times(report: &mut Report, path: &Path<'_>, status: &Value, most_seconds: i64) {
+    let second = |field: &str| time_of(&status[field]).map(Timestamp::as_second);
+    let [Some(from), Some(refresh), Some(until)] =
+        ["notBefore", "beginRefreshAt", "notAfter"].map(second)
+    else {
+        return;
+    };
+    if !(SECONDS_MIN..=most_seconds).contains(&(until - from)) {
+        let why = format!("must be {SECONDS_MIN} to {most_seconds} seconds after notBefore");
+        report.invalid(&path.child("notAfter"), text(status, "notAfter"), &why);
+    }
+    if !(from + MARGIN_SECONDS..=until - MARGIN_SECONDS).contains(&refresh) {
+        let why = format!(
+            "must be between notBefore and notAfter, and at least {MARGIN_SECONDS} seconds from both"
+        );
+        report.invalid(&path.child("beginRefreshAt"), text(status, "beginRefreshAt"), &why);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resource::of;
+    use crate::validation::{self, Cause};
+
+    fn request(status: Value) -> Value {
+        let mut request = json!({"metadata": {"name": "r", "namespace": "default"}, "status": status, "spec": {
+            "signerName": "a.b/c", "podName": "p", "podUID": "1", "serviceAccountName": "a", "serviceAccountUID": "2",
+            "nodeName": "n", "nodeUID": "3", "stubPKCS10Request": "AA==",
+        }});
+        PodCertificateRequest.set_defaults(&mut request);
+        request
+    }
+
+    fn verdict(kind: &str) -> Value {
+        json!({"type": kind, "status": "True", "reason": "So", "lastTransitionTime": "2026-11-21T10:00:00Z"})
+    }
+
+    fn issued() -> Value {
+        json!({
+            "conditions": [verdict(ISSUED)], "certificateChain": "text", "notBefore": "2026-11-21T10:00:00Z",
+            "beginRefreshAt": "2026-11-21T10:50:00Z", "notAfter": "2026-11-21T11:00:00Z",
+        })
+    }
+
+    fn fields(causes: Vec<Cause>) -> Vec<String> {
+        causes.into_iter().map(|cause| cause.field).collect()
+    }
+
+    #[test]
+    fn a_request_names_all_that_it_is_about_and_never_changes() {
+        let definition = &of("PodCertificateRequest").definition;
+        let good = request(json!({}));
+        assert_eq!(validation::create(definition, &good), []);
+        assert_eq!(good["spec"]["maxExpirationSeconds"], 86400);
+        for (field, value) in [
+            ("signerName", json!("me")),
+            ("podName", json!("P")),
+            ("nodeUID", json!("")),
+            ("maxExpirationSeconds", json!(3599)),
+            ("stubPKCS10Request", json!("AAAA".repeat(4000))),
+            ("unverifiedUserAnnotations", json!({"bare": "key"})),
+        ] {
+            let mut wrong = good.clone();
+            wrong["spec"][field] = value;
+            assert_eq!(fields(validation::create(definition, &wrong)), [format!("spec.{field}")]);
+            assert_eq!(fields(validation::update(definition, &wrong, &good)), ["spec"]);
+        }
+    }
+
+    #[test]
+    fn a_signer_answers_once_and_with_times_that_fit() {
+        let definition = &of("PodCertificateRequest").definition;
+        let write = |new: Value, old: Value| {
+            fields(validation::update_part(definition, "status", &request(new), &request(old)))
+        };
+        let denied = json!({"conditions": [verdict(DENIED)]});
+        for (new, old) in [(issued(), json!({})), (denied.clone(), json!({})), (issued(), issued())]
+        {
+            assert_eq!(write(new, old), [""; 0]);
+        }
+        assert_eq!(write(issued(), denied), ["status"]);
+        assert_eq!(
+            write(json!({"certificateChain": "text"}), json!({})),
+            ["status.certificateChain"]
+        );
+        let unknown = json!({"conditions": [verdict("Approved")]});
+        assert_eq!(write(unknown, json!({})), ["status.conditions[0].type"]);
+        for (field, value) in [
+            ("conditions", json!([verdict(ISSUED), verdict(FAILED)])),
+            ("notBefore", Value::Null),
+            ("notAfter", json!("2026-11-22T10:00:01Z")),
+            ("beginRefreshAt", json!("2026-11-21T10:50:01Z")),
+            ("beginRefreshAt", json!("2026-11-21T10:09:59Z")),
+        ] {
+            let mut wrong = issued();
+            wrong[field] = value;
+            assert_eq!(write(wrong, json!({})), [format!("status.{field}")]);
+        }
+        let row = PodCertificateRequest.cells(&request(issued()), Timestamp::UNIX_EPOCH);
+        assert_eq!(row, ["r", "p", "a", "n", "a.b/c", "Issued", "<none>"]);
+    }
+}
