@@ -8,7 +8,7 @@
 use std::collections::HashSet;
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use podium_pod::eviction::{Disk, DiskUsage};
 use rustix::fs::{
@@ -64,7 +64,7 @@ pub(crate) fn bytes_of(folder: &Path) -> u64 {
 }
 
 /// What is in a folder that only this program changes.
-fn entries(folder: &Path) -> impl Iterator<Item = (String, std::path::PathBuf)> {
+pub(crate) fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
 }

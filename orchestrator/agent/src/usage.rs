@@ -23,6 +23,8 @@ use crate::interface::PodRef;
 use crate::pod::spec;
 use crate::pods::Pods;
 
+pub(crate) use group::held_bytes;
+
 /// Between two notes. A rate is over at least as long: fifty periods of a limit, so that the one that is cut off is two per cent.
 const PAUSE: Duration = Duration::from_secs(5);
 
@@ -94,8 +96,9 @@ impl Gauge {
     fn residents(&self) -> Vec<Resident> {
         let Some(pods) = self.pods.upgrade() else { return Vec::new() };
         let resident = |(name, pod): (PodRef, Arc<Pod>)| {
-            let running =
-                spec::containers(&pod).filter_map(|it| pods.running_instance(&name, &it.name));
+            let added = podium_pod::ephemeral_containers(&pod).map(|it| &it.name);
+            let all = spec::containers(&pod).map(|it| &it.name).chain(added);
+            let running = all.filter_map(|it| pods.running_instance(&name, it));
             let (instances, group) =
                 (running.collect(), self.host.config.pod_cgroup_path(&name.uid));
             Resident { name, pod, group, instances }

@@ -7,11 +7,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use super::{LogError, LogOptions};
+use crate::disk::{bytes_of, entries};
 use crate::removal;
 
 /// What went wrong at night is looked at the next day.
@@ -23,7 +23,8 @@ const LEAST_BYTES: u64 = 64 << 10;
 
 /// Moves a pod's logs to the `shelf`, each with its last two parts, unless they are empty.
 pub(crate) fn keep(logs: &Path, shelf: &Path, now: SystemTime) -> io::Result<()> {
-    let Some(name) = logs.file_name().filter(|_| bytes_of(logs) > 0) else { return Ok(()) };
+    let has_words = files_of(logs).any(|file| file.symlink_metadata().is_ok_and(|it| it.len() > 0));
+    let Some(name) = logs.file_name().filter(|_| has_words) else { return Ok(()) };
     for file in files_of(logs) {
         if file.extension().is_some_and(|part| part != "log" && part != "1") {
             fs::remove_file(file)?;
@@ -43,19 +44,18 @@ pub(crate) fn find(
 ) -> Result<Option<PathBuf>, LogError> {
     // No name has an underscore. What is asked for is compared with names, and never made a path.
     let prefix = format!("{namespace}_{pod}_");
-    let folders = entries(shelf).filter(|it| name_of(it).starts_with(&prefix));
-    let last = folders.map(|it| (time_of(&it), it)).max();
+    let folders = entries(shelf).filter(|(name, _)| name.starts_with(&prefix));
+    let last = folders.map(|(_, it)| (time_of(&it), it)).max();
     let since = options.since.map(SystemTime::from);
     let Some((_, folder)) = last.filter(|(time, _)| Some(*time) >= since) else { return Ok(None) };
-    let mut all: Vec<PathBuf> = entries(&folder).collect();
-    all.sort();
-    let is_meant =
-        |it: &&PathBuf| name_of(it) == container || (container.is_empty() && all.len() == 1);
-    let Some(folder) = all.iter().find(is_meant) else {
-        let names: Vec<&str> = all.iter().map(|it| name_of(it)).collect();
+    let all: BTreeMap<String, PathBuf> = entries(&folder).collect();
+    let only = all.values().next().filter(|_| container.is_empty() && all.len() == 1);
+    let Some(folder) = all.get(container).or(only) else {
+        let names: Vec<&str> = all.keys().map(String::as_str).collect();
         return Err(LogError::WhichContainer(pod.to_owned(), names.join(" ")));
     };
-    let numbered = |log: PathBuf| Some((name_of(&log).strip_suffix(".log")?.parse().ok()?, log));
+    let numbered =
+        |(name, log): (String, PathBuf)| Some((name.strip_suffix(".log")?.parse().ok()?, log));
     let attempts: BTreeMap<u32, PathBuf> = entries(folder).filter_map(numbered).collect();
     Ok(attempts.into_values().nth_back(usize::from(options.previous)))
 }
@@ -68,8 +68,9 @@ impl Inventory {
     /// Removes what is too old, and what does not fit into `room_bytes` beside newer ones.
     pub(crate) fn sweep(&mut self, shelf: &Path, now: SystemTime, mut room_bytes: u64) {
         let mut known = std::mem::take(&mut self.0);
-        let measured =
-            |it: PathBuf| (known.remove(&it).unwrap_or_else(|| (time_of(&it), bytes_of(&it))), it);
+        let measured = |(_, it): (String, PathBuf)| {
+            (known.remove(&it).unwrap_or_else(|| (time_of(&it), bytes_of(&it))), it)
+        };
         let mut all: Vec<_> = entries(shelf).map(measured).collect();
         all.sort_by_key(|((time, _), _)| Reverse(*time));
         for ((time, bytes), folder) in all {
@@ -87,25 +88,12 @@ impl Inventory {
     }
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
-}
-
 fn files_of(logs: &Path) -> impl Iterator<Item = PathBuf> {
-    entries(logs).flat_map(|container| entries(&container))
-}
-
-fn bytes_of(logs: &Path) -> u64 {
-    let files = files_of(logs).filter_map(|file| file.symlink_metadata().ok());
-    files.map(|file| file.len().max(file.blocks() * 512)).sum()
+    entries(logs).flat_map(|(_, container)| entries(&container)).map(|(_, file)| file)
 }
 
 fn time_of(folder: &Path) -> SystemTime {
     folder.metadata().and_then(|it| it.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
-}
-
-fn name_of(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -16,11 +16,7 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
     let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
     let [cpu, memory, io] =
         ["cpu.pressure", "memory.pressure", "io.pressure"].map(|it| pressure(&read(it)));
-    let stat = read("memory.stat");
-    let of = |name| counter(&stat, name).unwrap_or_default();
-    // The root has no such file.
-    let usage_bytes =
-        read("memory.current").trim().parse().unwrap_or_else(|_| of("anon") + of("file"));
+    let (usage_bytes, of) = memory_of(group);
     Some(Load {
         cpu: Cpu { time, usage_core_nano_seconds, psi: cpu, ..Cpu::default() },
         memory: Memory {
@@ -34,6 +30,22 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
         },
         io: Io { time, psi: io },
     })
+}
+
+/// The memory of a group that the kernel cannot take back: all but its caches.
+pub(crate) fn held_bytes(group: &Path) -> u64 {
+    let (all, of) = memory_of(group);
+    all.saturating_sub(of("active_file") + of("inactive_file") + of("slab_reclaimable"))
+}
+
+/// The bytes that a group uses, and the counters of its `memory.stat` by their names.
+fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
+    let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
+    let stat = read("memory.stat");
+    let of = move |name: &str| counter(&stat, name).unwrap_or_default();
+    // The root has no such file.
+    let all = read("memory.current").trim().parse().unwrap_or_else(|_| of("anon") + of("file"));
+    (all, of)
 }
 
 /// The id of one of its processes.

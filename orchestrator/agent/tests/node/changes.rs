@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use podium_agent::{Agent, Change, ExecOptions, LogOptions};
+use podium_types::kinds::metrics::summary::Depth;
 use serde_json::{Value, json};
 
 use super::surroundings::{Known, Machine};
@@ -52,6 +53,14 @@ async fn ephemeral_container_joins_the_instance_of_its_target_that_runs() {
     assert_eq!((config.pid_namespace_of.as_deref(), config.stdio.stdin), (Some("c0.1"), true));
     let session = agent.exec("ns", "u", "d", vec!["true".to_owned()], ExecOptions::default()).await;
     assert_eq!(session.expect("a session").exit.await.expect("an end").code, 0);
+
+    for group in ["", "c0.1", "d.0"].map(|it| machine.path("cgroup/podium/pods/u").join(it)) {
+        fs::create_dir_all(&group).expect("a group");
+        fs::write(group.join("cpu.stat"), "usage_usec 7\n").expect("a file");
+    }
+    let usage = agent.usage(Depth::Load).await.expect("a summary");
+    let measured: Vec<&str> = usage.pods[0].containers.iter().map(|it| &*it.name).collect();
+    assert_eq!(measured, ["c0", "d"]);
 }
 
 #[tokio::test]

@@ -7,7 +7,8 @@
 //!     3. when that is stored, the uid becomes a number
 //! ```
 //!
-//! How often an index has failed stands in its latest pod alone, which is therefore kept until there is a later one.
+//! How often an index has failed stands in its latest pod alone, which is therefore kept until there is a later one. So is one
+//! that the next has to wait after, until that is over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +83,7 @@ impl<'a> Ledger<'a> {
             let is_news = !is_listed && worker.outcome != Some(Outcome::Excused);
             if is_news && !bugs::active(Bug::ReleaseUncounted) {
                 ledger.enter(worker, batch.spec);
-            } else if !is_needed {
+            } else if !is_needed && (decided || !batch.holds_up(worker, &ledger, plan)) {
                 plan.push(track(worker.pod, false));
             }
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use podium_types::kinds::core::pod::DISRUPTED;
 use podium_types::object::{add_finalizer, list_at};
 use serde_json::{Value, json};
 
@@ -73,6 +74,9 @@ impl Batch<'_> {
         if !has_own_tries && self.pauses(self.failures_in_a_row(), plan) {
             return;
         }
+        if self.workers.iter().any(|worker| self.holds_up(worker, ledger, plan)) {
+            return;
+        }
         let mut template = json!(self.spec.template);
         add_finalizer(&mut template, TRACKING);
         let count = count.min(burst_of(&template));
@@ -100,6 +104,25 @@ impl Batch<'_> {
                 workload.fresh_names(self.world, &host, pods.wrapping_add(index.into())).next();
             workload.create(&template, &name.unwrap_or_default(), plan);
         }
+    }
+
+    /// Whether the next pod has to wait because this one was driven from the node that the template names: it would meet the same fate.
+    /// Such a pod is kept for as long, since nothing else tells when that was.
+    pub(super) fn holds_up(
+        &self,
+        worker: &Worker<'_>,
+        ledger: &Ledger<'_>,
+        plan: &mut Plan,
+    ) -> bool {
+        let node = self.spec.template.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        let (pod, failures) = (worker.pod, u32::try_from(ledger.failed()).unwrap_or(u32::MAX));
+        node.is_some_and(|node| !node.is_empty())
+            && self.spec.backoff_limit_per_index.is_none()
+            && pod.terminating()
+            && is_tracked(pod)
+            && worker.outcome.as_ref().is_some_and(|it| *it != Outcome::Success)
+            && pod.conditions().iter().any(|it| it.type_ == DISRUPTED)
+            && self.pauses(Some((failures, worker.ended())), plan)
     }
 
     /// How many pods have failed since one succeeded, and when the last did. Those that are deleted are forgiven.

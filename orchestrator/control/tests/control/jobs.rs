@@ -170,6 +170,27 @@ fn evictions_cost_no_try_if_the_job_says_so() {
 }
 
 #[test]
+fn job_that_is_bound_to_a_node_which_evicts_it_pauses_between_its_tries() {
+    let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]});
+    for (spec, tries, end) in [
+        (json!({"backoffLimit": 2}), [1, 2, 2, 3], "Failed BackoffLimitExceeded 0/3"),
+        (json!({"podFailurePolicy": {"rules": [rule]}}), [1, 2, 3, 4], "- - 0/0"),
+    ] {
+        let mut cluster = cluster(3);
+        let taints = json!({"taints": [{"key": "k", "effect": "NoExecute"}]});
+        cluster.respec(&objects::node_key("n1"), taints);
+        let mut job = objects::job("sum");
+        job["spec"]["template"]["spec"]["nodeName"] = json!("n1");
+        let job = cluster.make_with(job, spec);
+        let seen = [5, 10, 10, 10].map(|seconds| {
+            cluster.settle_for(Duration::from_secs(seconds));
+            cluster.told("SuccessfulCreate").len()
+        });
+        assert_eq!((seen, verdict(&cluster, &job)), (tries, end.to_owned()));
+    }
+}
+
+#[test]
 fn job_completes_though_its_first_pod_is_on_a_dead_machine() {
     let (mut cluster, job) = running(json!({}));
     cluster.lead("n3");

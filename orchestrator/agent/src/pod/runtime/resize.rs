@@ -1,7 +1,7 @@
 //! Another size for control groups that are in use. The shim makes them with their first one, and is not needed for that.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use podium_pod::{Instance, PodEvent};
@@ -10,6 +10,7 @@ use podium_shim_protocol::Resources;
 use super::PodRuntime;
 use crate::container::{container_resources, pod_resources};
 use crate::pod::spec;
+use crate::usage::held_bytes;
 
 /// A control group, whose it is in words, and what it is to have.
 struct Group {
@@ -65,17 +66,6 @@ fn write(Group { path, owner, size }: &Group) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// The memory of a group that the kernel cannot take back: all but its caches.
-fn held_bytes(group: &Path) -> u64 {
-    let read = |file| fs::read_to_string(group.join(file)).unwrap_or_default();
-    let cached = |line: &str| match line.split_once(' ')? {
-        ("active_file" | "inactive_file" | "slab_reclaimable", bytes) => bytes.parse::<u64>().ok(),
-        _ => None,
-    };
-    let all: u64 = read("memory.current").trim().parse().unwrap_or(0);
-    all.saturating_sub(read("memory.stat").lines().filter_map(cached).sum())
 }
 
 #[cfg(test)]
