@@ -3,6 +3,7 @@
 
 mod changes;
 mod isolation;
+mod trust;
 mod usage;
 
 use anyhow::ensure;
@@ -85,7 +86,7 @@ fn a_cron_job_runs_by_itself(rig: &mut Rig) -> anyhow::Result<()> {
 
 #[test]
 fn every_kind_of_workload_runs() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 8] = [
+    let scenarios: [Scenario; 9] = [
         (
             "a job finds stateful pods by name",
             an_indexed_job_with_a_sidecar_finds_stateful_pods_by_name,
@@ -103,6 +104,10 @@ fn every_kind_of_workload_runs() -> anyhow::Result<()> {
         (
             "a pod is set apart",
             isolation::a_pod_has_its_own_users_one_set_of_processes_an_image_volume_and_a_host_port,
+        ),
+        (
+            "pods are told whom to trust",
+            trust::a_pod_follows_a_trust_bundle_and_another_waits_for_its_signer,
         ),
         ("a busy pod is measured and gets help", usage::a_busy_pod_is_measured_and_gets_help),
         ("a cron job runs by itself", a_cron_job_runs_by_itself),
