@@ -19,6 +19,7 @@
 //! the member from ever being initialised.
 
 pub(crate) mod recover;
+mod room;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -27,9 +28,7 @@ pub(crate) mod writer;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Poll, Waker};
 
 use futures::channel::{mpsc, oneshot};
 use openraft::AsyncRuntime;
@@ -37,6 +36,7 @@ use openraft::storage::IOFlushed;
 
 use crate::consensus::{Entry, TypeConfig, Vote, entry_bytes, position};
 use crate::state::Position;
+use room::Room;
 use vote::VoteFile;
 
 /// What the writer is to do, in this order.
@@ -141,46 +141,6 @@ impl Memory {
             self.bytes -= self.entries.pop_front().as_ref().map_or(0, entry_bytes);
         }
         self.previous = self.previous.max(Some(upto));
-    }
-}
-
-/// Whether the log waits for something that it needs to grow, mostly room on the disk, and who wants to know.
-#[derive(Debug, Default)]
-pub(crate) struct Room {
-    full: AtomicBool,
-    wakers: Mutex<Vec<Waker>>,
-}
-
-impl Room {
-    pub(crate) fn is_full(&self) -> bool {
-        self.full.load(Ordering::Acquire)
-    }
-
-    fn set_full(&self, full: bool) {
-        self.full.store(full, Ordering::Release);
-        let mut wakers = self.wakers.lock().unwrap_or_else(PoisonError::into_inner);
-        if full {
-            wakers.drain(..).for_each(Waker::wake);
-        }
-    }
-
-    /// Resolves when the log cannot grow.
-    pub(crate) async fn until_full(&self) {
-        std::future::poll_fn(|context| {
-            if self.is_full() {
-                return Poll::Ready(());
-            }
-            let mut wakers = self.wakers.lock().unwrap_or_else(PoisonError::into_inner);
-            // Of the callers, those that got their answer leave their wakers behind.
-            if !wakers.iter().any(|waker| waker.will_wake(context.waker())) {
-                if wakers.len() >= 256 {
-                    wakers.drain(..).for_each(Waker::wake);
-                }
-                wakers.push(context.waker().clone());
-            }
-            if self.is_full() { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
     }
 }
 
