@@ -129,6 +129,8 @@ deny: export PATH := $(PATH):$(abspath .podium/cache/deny/bin)
 deny:
 	@command -v cargo-deny >/dev/null || micromamba create -qy -p $(abspath .podium/cache/deny) -c conda-forge cargo-deny 2>/dev/null || \
 	cargo install --locked --debug cargo-deny
+	@# It reads the crates of all systems, and a build has fetched those of this one.
+	cargo fetch --locked --quiet
 	cargo deny --offline --locked check bans licenses sources
 	@# The advisory database is checked where this machine has a copy of it.
 	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi
