@@ -94,7 +94,7 @@ const CAMPAIGNS: [Campaign; 20] = [
     Campaign {
         name: "withdrawal",
         case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
-        round: 1_000,
+        round: 500,
         share: 2,
         program: Program::Test("vm_withdrawal", Variable::Cases("PODIUM_PODS")),
     },

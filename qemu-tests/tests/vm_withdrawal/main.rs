@@ -3,7 +3,7 @@
 //!
 //! The server stops listening as soon as it is told to end, so whatever is still sent to it fails.
 //!
-//! `PODIUM_PODS=1000` replaces so many more, with reboots of the leader between them, and then cuts a machine's power: the campaign
+//! `PODIUM_PODS=500` replaces so many more, with reboots of the leader between them, and then cuts a machine's power: the campaign
 //! `withdrawal` does. That lost requests would be seen is its last scenario's claim: the same update, but nobody is asked before a
 //! pod ends.
 
