@@ -147,7 +147,7 @@ planted! {
     delete_ignores_uid: Orchestrator 2, rule("was deleted by a uid that is not its own");
     create_in_terminating_namespace: Orchestrator 2, rule("in a namespace that is being deleted");
     quota_without_guard: Orchestrator 1, rule(" are said to be used, and ");
-    bind_overwrites: Orchestrator 1, rule("and then to");
+    bind_overwrites: Orchestrator 2, rule("and then to");
     double_bind: Orchestrator 1, rule("and then to");
     exceed_surge: Orchestrator 1, rule("its Deployment has");
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
