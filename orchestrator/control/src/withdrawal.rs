@@ -36,8 +36,10 @@ pub struct Offers {
     pod_uid: String,
     labels: Labels,
     is_deleted: bool,
-    /// Of each slice that has the pod: its revision, and whether it offers it.
-    slices: BTreeMap<String, (u64, bool)>,
+    /// Of each slice that has the pod, or had it: whether it offers it.
+    slices: BTreeMap<String, bool>,
+    /// When the last of all slices changed. One that does not have the pod may have let it go by that change, before anybody looked.
+    latest: u64,
 }
 
 impl Offers {
@@ -50,14 +52,16 @@ impl Offers {
             labels: metadata.labels.clone().unwrap_or_default(),
             is_deleted: metadata.deletion_timestamp.is_some(),
             slices: BTreeMap::new(),
+            latest: 0,
         }
     }
 
-    /// A slice has this revision and value now, or is gone (`None`).
-    pub fn observe(&mut self, key: &str, slice: Option<(u64, &[u8])>) {
-        match slice.and_then(|(revision, value)| Some((revision, self.offers(value)?))) {
-            Some(said) => drop(self.slices.insert(key.to_owned(), said)),
-            None => drop(self.slices.remove(key)),
+    /// Since this revision a slice has this value, or is gone (`None`).
+    pub fn observe(&mut self, key: &str, revision: u64, value: Option<&[u8]>) {
+        self.latest = self.latest.max(revision);
+        let offers = value.and_then(|value| self.offers(value));
+        if offers.is_some() || self.slices.contains_key(key) {
+            self.slices.insert(key.to_owned(), offers == Some(true));
         }
     }
 
@@ -65,14 +69,14 @@ impl Offers {
     /// moment ago, and then the slice that offers it is still to come.
     #[must_use]
     pub fn verdict<'a>(&self, services: impl IntoIterator<Item = &'a [u8]>) -> Offer {
-        if self.slices.values().any(|(_, offers)| *offers) {
-            return Offer::Open;
-        }
-        let last = self.slices.values().map(|(revision, _)| *revision).max();
-        match last {
-            Some(revision) => Offer::Withdrawn(revision),
-            None if services.into_iter().any(|service| self.is_selected(service)) => Offer::Open,
-            None => Offer::Absent,
+        if self.slices.values().any(|offers| *offers) {
+            Offer::Open
+        } else if !self.slices.is_empty() {
+            Offer::Withdrawn(self.latest)
+        } else if services.into_iter().any(|service| self.is_selected(service)) {
+            Offer::Open
+        } else {
+            Offer::Absent
         }
     }
 
@@ -209,7 +213,7 @@ mod tests {
 
     fn verdict(mut offers: Offers, slices: &[(u64, Vec<u8>)]) -> Offer {
         for (index, (revision, value)) in slices.iter().enumerate() {
-            offers.observe(&index.to_string(), Some((*revision, value)));
+            offers.observe(&index.to_string(), *revision, Some(value));
         }
         offers.verdict([])
     }
@@ -249,15 +253,22 @@ mod tests {
     }
 
     #[test]
-    fn slice_that_is_gone_or_lets_the_pod_go_says_nothing_more() {
-        let mut offers = offers(true);
+    fn slice_that_is_gone_or_lets_the_pod_go_is_waited_for() {
         let ready = slice(POD, json!({"ready": true}));
-        for gone in [None, Some((9, &*slice("another", json!({}))))] {
-            offers.observe("a", Some((7, &ready)));
+        for gone in [None, Some(&*slice("another", json!({})))] {
+            let mut offers = offers(true);
+            offers.observe("a", 7, Some(&ready));
             assert_eq!(offers.verdict([]), Offer::Open);
-            offers.observe("a", gone);
-            assert_eq!(offers.verdict([]), Offer::Absent);
+            offers.observe("a", 9, gone);
+            assert_eq!(offers.verdict([]), Offer::Withdrawn(9));
         }
+    }
+
+    #[test]
+    fn slice_that_let_the_pod_go_before_anybody_looked_is_waited_for() {
+        let ending = slice(POD, json!({"ready": false, "terminating": true}));
+        let without = slice("another", json!({}));
+        assert_eq!(verdict(offers(true), &[(7, ending), (9, without)]), Offer::Withdrawn(9));
     }
 
     fn node(ready: &str, taint: Option<&str>) -> Node {

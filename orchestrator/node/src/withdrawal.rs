@@ -183,14 +183,13 @@ pub(crate) async fn withdrawn(store: Arc<dyn StoreHandle>, progress: &Progress, 
             News::All(records) => {
                 offers = Offers::new(&object);
                 for record in records {
-                    offers.observe(&record.key, Some((record.mod_revision.0, &record.value)));
+                    offers.observe(&record.key, record.mod_revision.0, Some(&record.value));
                 }
             }
             News::Changes(events) => {
                 for event in events {
-                    let record = event.record.as_ref();
-                    let slice = record.map(|record| (record.mod_revision.0, &*record.value));
-                    offers.observe(&event.key, slice);
+                    let value = event.record.as_ref().map(|record| &*record.value);
+                    offers.observe(&event.key, event.revision.0, value);
                 }
             }
         }

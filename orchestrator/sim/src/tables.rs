@@ -121,30 +121,18 @@ impl ServiceTables {
 
     /// Returns when the pod may be told to end.
     pub(crate) async fn withdrawn(&self, cluster: &Cluster, store: &SimStore, pod: &Pod) {
-        while !self.is_withdrawn(cluster, &store.local(), pod) {
+        let (view, revision) = loop {
+            let view = store.local();
+            match offer(&view, pod) {
+                Offer::Absent => return,
+                Offer::Open => Sleep::after(LOOK).await,
+                Offer::Withdrawn(revision) => break (view, revision),
+            }
+        };
+        while self.state().tables.everywhere() < revision {
             Sleep::after(LOOK).await;
         }
-    }
-
-    fn is_withdrawn(&self, cluster: &Cluster, view: &View, pod: &Pod) -> bool {
-        let prefix = |resource| ObjectKey::prefix(&resource, pod.metadata.namespace.as_deref());
-        let mut offers = Offers::new(pod);
-        for slice in view.range(&prefix(resources::ENDPOINT_SLICES)) {
-            offers.observe(&slice.key, Some((slice.mod_revision.0, &slice.value)));
-        }
-        let services = prefix(resources::SERVICES);
-        match offers.verdict(view.range(&services).map(|service| &*service.value)) {
-            Offer::Absent => true,
-            Offer::Open => false,
-            Offer::Withdrawn(revision) => {
-                let is_out = self.state().tables.everywhere() >= revision;
-                if is_out {
-                    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-                    self.judge(cluster, view, uid, revision);
-                }
-                is_out
-            }
-        }
+        self.judge(cluster, &view, pod.metadata.uid.as_deref().unwrap_or_default(), revision);
     }
 
     /// Accuses who still has the pod in its table as it was before this revision. A Service that was made since may offer it for a
@@ -152,18 +140,32 @@ impl ServiceTables {
     fn judge(&self, cluster: &Cluster, view: &View, pod: &str, withdrawn: u64) {
         let living = self.state().living.clone();
         for node in cluster.numbers().into_iter().filter(|node| living.contains(&name_of(*node))) {
-            let is_old =
-                |(slice, (revision, offered)): (&Arc<str>, &(u64, Arc<BTreeSet<String>>))| {
-                    *revision < withdrawn && offered.contains(pod) && view.get(slice).is_some()
-                };
-            let offers = |tables: &Self| tables.state().offered.iter().any(is_old);
-            if cluster.pulse(node).is_some_and(|pulse| offers(pulse.tables())) {
-                let what =
-                    format!("pod {pod} is told to end, and node {node} sends it connections");
+            let Some(pulse) = cluster.pulse(node) else { continue };
+            let old = pulse.tables().state().offered.iter().find_map(|(slice, (had, offered))| {
+                let is = view.get(slice).filter(|_| *had < withdrawn && offered.contains(pod))?;
+                Some(format!(
+                    "{slice} as of revision {had}, which is at {} by now",
+                    is.mod_revision.0
+                ))
+            });
+            if let Some(old) = old {
+                let what = format!(
+                    "pod {pod} is told to end as of revision {withdrawn}, and node {node} sends it connections by {old}"
+                );
                 cluster.ledger().accuse(Violation::Rule(what));
             }
         }
     }
+}
+
+/// What the slices of this moment say of a pod.
+fn offer(view: &View, pod: &Pod) -> Offer {
+    let prefix = |resource| ObjectKey::prefix(&resource, pod.metadata.namespace.as_deref());
+    let mut offers = Offers::new(pod);
+    for slice in view.range(&prefix(resources::ENDPOINT_SLICES)) {
+        offers.observe(&slice.key, slice.mod_revision.0, Some(&slice.value));
+    }
+    offers.verdict(view.range(&prefix(resources::SERVICES)).map(|service| &*service.value))
 }
 
 /// All there is of a resource, and a watch of what follows. A replica that was just opened may be behind: then this waits.

@@ -171,10 +171,19 @@ impl Story<'_> {
 
     /// Switches on a machine, with a new disk if it has had one.
     fn switch_on(&mut self, node: u16) {
-        if !self.known.insert(node) {
-            self.cluster.replace_disk(node);
+        if self.known.insert(node) {
+            self.cluster.boot(node);
+        } else {
+            self.boot_with_a_new_disk(node);
         }
-        self.cluster.boot(node);
+    }
+
+    /// One that was off only to begin anew, and is on again by itself, keeps the blank disk that it runs from.
+    fn boot_with_a_new_disk(&self, node: u16) {
+        if self.cluster.life(node).is_none() {
+            self.cluster.replace_disk(node);
+            self.cluster.boot(node);
+        }
     }
 
     /// A voter is lost for good, and another machine comes. Now and then that one is heard and hears nobody for a while.
@@ -225,10 +234,10 @@ impl Story<'_> {
         go_on(cluster, survivor).await?;
         for node in lost {
             self.pause(between(0, 20)).await?;
-            if below(2) == 0 {
-                cluster.replace_disk(node);
+            match below(2) {
+                0 => self.boot_with_a_new_disk(node),
+                _ => cluster.boot(node),
             }
-            cluster.boot(node);
         }
         Ok(())
     }
