@@ -244,6 +244,8 @@ impl Story<'_> {
 
     /// A voter is off for less than the cluster waits.
     async fn reboot(&mut self) -> Result<(), Violation> {
+        // One that is preferred may have been off to begin anew when all seemed settled: it takes a seat by right.
+        self.settle().await?;
         let Some(node) = pick(&self.voters()) else { return Ok(()) };
         self.judge.reboots = Some(node);
         self.cluster.crash(node);
