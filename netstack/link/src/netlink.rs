@@ -2,7 +2,8 @@
 //!
 //! A socket belongs to the network namespace it was opened in, so a client opened inside a pod's namespace keeps
 //! speaking about that namespace. Changes are idempotent: adding what is there and removing what is not are no errors.
-//! What only networks of several nodes need (tunnels, static neighbours) is in `netlink/overlay.rs`.
+//! What only networks of several nodes need (tunnels, static neighbours) is in `netlink/overlay.rs`, bonds and VLANs in
+//! `netlink/stacked.rs`.
 
 use std::io;
 use std::net::IpAddr;
@@ -27,8 +28,10 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use crate::Cidr;
 
 mod overlay;
+mod stacked;
 
 pub use overlay::{Neighbour, NeighbourTable, Vxlan};
+pub use stacked::BondMode;
 
 const EEXIST: i32 = 17;
 const ENODEV: i32 = 19;

@@ -6,11 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::Cidr;
 use crate::netlink::Route;
 
 /// One network, and by whom it is reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaticRoute {
     /// The network; prefix length 0 is everything else.
     pub destination: Cidr,

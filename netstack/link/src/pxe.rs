@@ -1,0 +1,147 @@
+//! What a boot server answers to firmware, beside the network's own DHCP server: which file to boot, and no address.
+//!
+//! PXE 2.1, 2.2.3 ("proxyDHCP"), and UEFI 2.10, 24.7 (HTTP boot). Only UEFI of x86-64 is answered: nothing else could start the file.
+//! Pure.
+
+use std::net::Ipv4Addr;
+
+/// Where firmware asks again, once it has an address.
+pub const BOOT_SERVICE_PORT: u16 = 4011;
+/// What the file is called, by TFTP and by HTTP.
+pub const FILE: &str = "podium.efi";
+
+/// RFC 2131, figure 1, up to and with the four bytes in front of the options.
+const HEAD_BYTES: usize = 240;
+const COOKIE: [u8; 4] = [99, 130, 83, 99];
+const NEXT_SERVER_AT: usize = 20;
+const FILE_AT: usize = 108;
+
+const KIND: u8 = 53;
+const SERVER: u8 = 54;
+const CLASS: u8 = 60;
+const BOOT_FILE: u8 = 67;
+const ARCHITECTURE: u8 = 93;
+const MACHINE_ID: u8 = 97;
+const END: u8 = 255;
+
+const DISCOVER: u8 = 1;
+const OFFER: u8 = 2;
+const REQUEST: u8 = 3;
+const ACKNOWLEDGEMENT: u8 = 5;
+
+/// Where a question came in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// DHCP's own; the answer goes to everybody.
+    Dhcp,
+    /// [`BOOT_SERVICE_PORT`]; the answer goes to who asked.
+    BootService,
+}
+
+/// The answer of a server that has the file at this address, by TFTP and at this port of HTTP; none to what is not for it.
+pub fn answer(question: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> Option<Vec<u8>> {
+    let (head, options) = question.split_first_chunk::<HEAD_BYTES>()?;
+    if head.first() != Some(&1) || !head.ends_with(&COOKIE) {
+        return None;
+    }
+    let kind = match (port, option(options, KIND)?) {
+        (Port::Dhcp, [DISCOVER]) => OFFER,
+        (Port::BootService, [REQUEST]) => ACKNOWLEDGEMENT,
+        _ => return None,
+    };
+    // IANA's processor architecture types; firmware disagrees about which of 7 and 9 it is.
+    let (class, file) = match option(options, ARCHITECTURE)? {
+        [0, 7 | 9] => ("PXEClient", FILE.to_owned()),
+        [0, 16] => ("HTTPClient", format!("http://{server}:{http_port}/{FILE}")),
+        _ => return None,
+    };
+    option(options, CLASS).filter(|asked| asked.starts_with(class.as_bytes()))?;
+
+    // The transaction, the client's addresses and the relay go back as they came.
+    let mut answer = head.to_vec();
+    let mut put = |at: usize, bytes: &[u8]| {
+        answer.iter_mut().skip(at).zip(bytes).for_each(|(to, from)| *to = *from);
+    };
+    put(0, &[2]);
+    put(16, &[0; 4]);
+    put(NEXT_SERVER_AT, &server.octets());
+    put(44, &[0; 192]);
+    put(FILE_AT, file.as_bytes());
+    let id = option(options, MACHINE_ID).map(|id| (MACHINE_ID, id));
+    let own: [(u8, &[u8]); 4] = [
+        (KIND, &[kind]),
+        (SERVER, &server.octets()),
+        (CLASS, class.as_bytes()),
+        (BOOT_FILE, file.as_bytes()),
+    ];
+    for (code, value) in own.into_iter().chain(id) {
+        answer.extend([code, u8::try_from(value.len()).ok()?]);
+        answer.extend(value);
+    }
+    answer.push(END);
+    Some(answer)
+}
+
+fn option(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
+    loop {
+        options = match options {
+            [0, rest @ ..] => rest,
+            [code, length, rest @ ..] if *code != END => {
+                let (value, rest) = rest.split_at_checked(usize::from(*length))?;
+                if *code == wanted {
+                    return Some(value);
+                }
+                rest
+            }
+            _ => return None,
+        };
+    }
+}
+
+/// What firmware of this architecture and class asks first: for tests and the fuzzer.
+#[doc(hidden)]
+pub fn discovery(architecture: u8, class: &str) -> Vec<u8> {
+    let mut question = [[1, 1, 6, 0, 9, 9, 9, 9].as_slice(), &[0; 228], &COOKIE].concat();
+    question.extend([KIND, 1, DISCOVER, 0, ARCHITECTURE, 2, 0, architecture]);
+    question.extend([CLASS, u8::try_from(class.len()).unwrap_or_default()]);
+    question.extend(class.as_bytes());
+    question.push(END);
+    question
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answered(question: &[u8], port: Port) -> Option<Vec<u8>> {
+        answer(question, port, Ipv4Addr::new(10, 0, 0, 5), 6446)
+    }
+
+    #[test]
+    fn firmware_is_offered_the_file_and_no_address() {
+        for (architecture, class, file) in [
+            (7, "PXEClient:Arch:00007", "podium.efi"),
+            (16, "HTTPClient:Arch:00016", "http://10.0.0.5:6446/podium.efi"),
+        ] {
+            let offer = answered(&discovery(architecture, class), Port::Dhcp).expect("an offer");
+            assert_eq!(offer[..8], [2, 1, 6, 0, 9, 9, 9, 9]);
+            assert_eq!(offer[16..24], [0, 0, 0, 0, 10, 0, 0, 5]);
+            assert_eq!(option(&offer[HEAD_BYTES..], KIND), Some([OFFER].as_slice()));
+            assert_eq!(option(&offer[HEAD_BYTES..], BOOT_FILE), Some(file.as_bytes()));
+        }
+    }
+
+    #[test]
+    fn what_is_for_the_networks_own_server_is_not_answered() {
+        assert_eq!(answered(&discovery(0, "PXEClient"), Port::Dhcp), None, "a BIOS");
+        assert_eq!(answered(&discovery(11, "PXEClient"), Port::Dhcp), None, "ARM");
+        assert_eq!(answered(&discovery(7, "MSFT 5.0"), Port::Dhcp), None, "no firmware");
+        let mut request = discovery(7, "PXEClient");
+        request[HEAD_BYTES + 2] = REQUEST;
+        assert_eq!(answered(&request, Port::Dhcp), None, "it asks for its address");
+        assert!(answered(&request, Port::BootService).is_some());
+        for length in 0..request.len() - 1 {
+            assert_eq!(answered(&request[..length], Port::BootService), None, "{length} bytes");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The sending side of TFTP (RFC 1350), with what firmware asks for to make it bearable: the file's size, larger blocks, and several of
+//! them at a time (RFC 2347, 2348, 2349, 7440). Pure.
+
+use std::ops::Range;
+
+/// Where requests come in.
+pub const PORT: u16 = 69;
+
+const READ: [u8; 2] = [0, 1];
+const DATA: [u8; 2] = [0, 3];
+const ACKNOWLEDGEMENT: [u8; 2] = [0, 4];
+const OPTIONS: [u8; 2] = [0, 6];
+/// The answer about any other file.
+pub const NOT_FOUND: &[u8] = b"\0\x05\0\x01there is no such file\0";
+
+/// What fits one Ethernet frame.
+const BLOCK_BYTES_MAX: u64 = 1468;
+/// A request with a false sender draws no more than a window.
+const WINDOW_MAX: u64 = 16;
+
+/// One file on its way.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transfer {
+    /// What was asked for.
+    pub file: String,
+    file_bytes: u64,
+    block_bytes: u64,
+    window: u64,
+    /// The options that were agreed to, as a packet, until the other end has it.
+    agreed: Option<Vec<u8>>,
+    /// How many blocks the other end has.
+    done: u64,
+}
+
+/// A packet: its head, and then these bytes of the file.
+pub type Packet = (Vec<u8>, Range<u64>);
+
+impl Transfer {
+    /// What a request asks of a server whose file has so many bytes; none if it is no request to read.
+    pub fn requested(request: &[u8], file_bytes: u64) -> Option<Self> {
+        let mut words = str::from_utf8(request.strip_prefix(&READ)?).ok()?.split('\0');
+        let file = words.next()?.trim_start_matches('/').to_owned();
+        words.next().filter(|mode| mode.eq_ignore_ascii_case("octet"))?;
+        let mut transfer =
+            Self { file, file_bytes, block_bytes: 512, window: 1, agreed: None, done: 0 };
+        while let (Some(name), Some(value)) = (words.next(), words.next()) {
+            let name = name.to_ascii_lowercase();
+            let value = match (name.as_str(), value.parse::<u64>()) {
+                ("tsize", _) => file_bytes,
+                ("blksize", Ok(asked @ 8..)) => {
+                    transfer.block_bytes = asked.min(BLOCK_BYTES_MAX);
+                    transfer.block_bytes
+                }
+                ("windowsize", Ok(asked @ 1..)) => {
+                    transfer.window = asked.min(WINDOW_MAX);
+                    transfer.window
+                }
+                _ => continue,
+            };
+            let agreed = transfer.agreed.get_or_insert_with(|| OPTIONS.to_vec());
+            agreed.extend(format!("{name}\0{value}\0").as_bytes());
+        }
+        Some(transfer)
+    }
+
+    /// What is to be sent now, and again if nothing is heard; nothing when all has arrived.
+    pub fn due(&self) -> Vec<Packet> {
+        if let Some(agreed) = &self.agreed {
+            return vec![(agreed.clone(), 0..0)];
+        }
+        let packet = |block: u64| {
+            let start = block * self.block_bytes;
+            let head = [DATA, number(block + 1)].concat();
+            (head, start..self.file_bytes.min(start + self.block_bytes))
+        };
+        self.on_their_way().map(packet).collect()
+    }
+
+    /// Takes what the other end says: whether the transfer has moved on, or none if that has given up.
+    pub fn hear(&mut self, packet: &[u8]) -> Option<bool> {
+        let heard = packet.strip_prefix(&ACKNOWLEDGEMENT)?.get(..2)?;
+        if self.agreed.is_some() {
+            return Some(self.agreed.take_if(|_| heard == [0, 0]).is_some());
+        }
+        // An answer to what was acknowledged before would double every packet from then on (RFC 1123, 4.2.3.1).
+        let block = self.on_their_way().find(|block| number(block + 1) == heard);
+        self.done = block.map_or(self.done, |block| block + 1);
+        Some(block.is_some())
+    }
+
+    /// Counted from zero. The last block is short, be it empty.
+    fn on_their_way(&self) -> Range<u64> {
+        let blocks = self.file_bytes / self.block_bytes + 1;
+        self.done..blocks.min(self.done + self.window)
+    }
+}
+
+/// Numbers begin anew at zero when they run out.
+fn number(block: u64) -> [u8; 2] {
+    let [.., high, low] = block.to_be_bytes();
+    [high, low]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The bytes that a client gets which loses every seventh packet.
+    fn received(mut transfer: Transfer) -> u64 {
+        let (mut bytes, mut count) = (0, 0);
+        loop {
+            let due = transfer.due();
+            if due.is_empty() {
+                return bytes;
+            }
+            let mut last = None;
+            for (head, part) in due {
+                count += 1;
+                if count % 7 == 0 {
+                    break;
+                }
+                assert_eq!(part.start, bytes);
+                bytes = part.end;
+                last = Some(if head[..2] == OPTIONS { [0, 0] } else { [head[2], head[3]] });
+            }
+            if let Some(last) = last {
+                let acknowledgement = [ACKNOWLEDGEMENT, last].concat();
+                assert_eq!(transfer.hear(&acknowledgement), Some(true));
+                assert_eq!(transfer.hear(&acknowledgement), Some(false), "once is enough");
+            }
+        }
+    }
+
+    #[test]
+    fn every_byte_arrives_once_also_beyond_the_last_number() {
+        for options in ["", "blksize\x008\0windowsize\x004\0"] {
+            for bytes in [0, 511, 512, 8 * 70_000] {
+                let request = format!("\0\x01podium.efi\0octet\0{options}");
+                let transfer = Transfer::requested(request.as_bytes(), bytes).expect("a request");
+                assert_eq!(received(transfer), bytes, "{options:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn options_are_agreed_to_within_bounds() {
+        let request =
+            b"\0\x01/a\0OCTET\0TSize\x000\0blksize\x009000\0other\x001\0windowsize\x0099\0";
+        let mut transfer = Transfer::requested(request, 77).expect("a request");
+        assert_eq!(transfer.file, "a");
+        let agreed = b"\0\x06tsize\x0077\0blksize\x001468\0windowsize\x0016\0";
+        assert_eq!(transfer.due(), [(agreed.to_vec(), 0..0)]);
+        assert_eq!(transfer.hear(NOT_FOUND), None);
+        assert_eq!(Transfer::requested(b"\0\x02a\0octet\0", 77), None, "nothing is written");
+    }
+}
