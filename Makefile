@@ -22,6 +22,8 @@ IMAGE = .podium/image
 # What building, running and testing take from Debian. The rig unpacks what else it runs (a registry, Redis) by itself.
 BUILD_PACKAGES = ca-certificates gcc libc6-dev libelf-dev libseccomp-dev pkg-config zlib1g-dev e2fsprogs
 RUN_PACKAGES = ovmf qemu-system-x86 skopeo
+# For media, other forms of disks, and Secure Boot; and a TPM to try it with.
+METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
 TEST_PACKAGES = busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
 
 # What each stage of `make test` may take: seconds on two processors, with nothing built before. One that needs more is a stage to
@@ -170,7 +172,7 @@ DATAPLANE_TESTS = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format jso
 
 # The rig's own tests, and the scenarios that boot the image.
 vm: test-deps
-	PODIUM_DATAPLANE_TESTS=$(DATAPLANE_TESTS) PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
+	PODIUM=$(PODIUM) PODIUM_DATAPLANE_TESTS=$(DATAPLANE_TESTS) PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
 	-E 'package(podium-qemu-tests) - ($(LONG))'
 
 # All that the gate has no time for, or only for less of.
@@ -189,8 +191,9 @@ bench: image test-deps
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
+	$(call install,$(METAL_PACKAGES))
 	$(CLIPPY) cargo build $(TESTS) --examples --message-format json-render-diagnostics > .podium/artifacts.json
-	$(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
+	PODIUM=$(PODIUM) $(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
 # One of the parsers of bytes from outside, for libFuzzer, for some minutes: SEED says which, and where it begins.

@@ -1,15 +1,18 @@
-//! `podium image`: building the operating system's image, renewing the list of what it is built from, and signing.
+//! `podium image`: building the operating system's image, renewing the list of what it is built from, signing, and media and
+//! disks of it.
 
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context as _, bail};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
-use podium_image::{BuildOptions, build, checksum, pin};
-use podium_qemu_tests::boot::Manifest;
+use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
+use podium_qemu_tests::boot::{Manifest, OsImage};
+
+use crate::machine::read_config;
+use crate::secret;
 
 /// What to do with images.
 #[derive(Debug, Subcommand)]
@@ -22,6 +25,12 @@ pub(crate) enum Command {
     Key(Key),
     /// Sign an image: the signature goes beside it, as IMAGE.sig.
     Sign(Sign),
+    /// Make a key for Secure Boot and TPMs, and the files that enrol it.
+    SecureBootKey(SecureBootKey),
+    /// Make a medium that installs the image: a CD, or for a stick.
+    Iso(Iso),
+    /// Make a disk for a hypervisor or a cloud.
+    Disk(Disk),
 }
 
 /// What to build from.
@@ -39,6 +48,92 @@ pub(crate) struct Build {
     /// If a locked package has left the archive, go on with the newest of its series, and say so.
     #[arg(long)]
     allow_newer: bool,
+    /// What it is to run on.
+    #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
+    hardware: Hardware,
+    /// A folder as /lib/firmware, with what the machines' cards ask for.
+    #[arg(long)]
+    firmware: Option<PathBuf>,
+    /// One more module of the kernel's package; as often as needed.
+    #[arg(long)]
+    module: Vec<String>,
+    /// Where a machine without a config fetches one; {mac}, {serial} and {uuid} stand for its own.
+    #[arg(long)]
+    config_url: Option<String>,
+    /// Sign it with the key in this folder, which `podium image secure-boot-key` has made.
+    #[arg(long)]
+    secure_boot: Option<PathBuf>,
+    /// Firmware that has no keys is given these at the first boot from the disk. Cards whose own firmware others have signed stay dark then.
+    #[arg(long, requires = "secure_boot")]
+    enrol: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Hardware {
+    /// Virtual machines.
+    Cloud,
+    /// Servers and mini PCs.
+    Metal,
+}
+
+/// Where the key goes.
+#[derive(Debug, Args)]
+pub(crate) struct SecureBootKey {
+    /// A folder that does not exist yet. Whoever has it can boot the machines, and open their disks there.
+    folder: PathBuf,
+    /// A certificate in DER of who else may boot, as Microsoft's for the firmware of cards; as often as needed.
+    #[arg(long)]
+    also: Vec<PathBuf>,
+}
+
+/// What a medium or a disk is made of.
+#[derive(Debug, Args)]
+struct Export {
+    /// The file to make.
+    out: PathBuf,
+    /// The image's folder; `image` in the folder of `--dir` if left out.
+    #[arg(long)]
+    image: Option<PathBuf>,
+    /// A machine config to go with it. It has the cluster's token, and so has whoever gets the file.
+    #[arg(long)]
+    config: Option<PathBuf>,
+}
+
+/// Which medium.
+#[derive(Debug, Args)]
+pub(crate) struct Iso {
+    #[command(flatten)]
+    export: Export,
+    /// The folder of `podium image secure-boot-key`: the files that enrol it go along, for the firmware's menu.
+    #[arg(long)]
+    secure_boot: Option<PathBuf>,
+}
+
+/// Which disk.
+#[derive(Debug, Args)]
+pub(crate) struct Disk {
+    #[command(flatten)]
+    export: Export,
+    /// Who is to take it.
+    #[arg(long, value_enum, default_value_t = Format::Qcow2)]
+    format: Format,
+    /// In GiB.
+    #[arg(long, default_value_t = 8)]
+    size: u64,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Format {
+    /// For dd, and Amazon.
+    Raw,
+    /// KVM, Proxmox, OpenStack.
+    Qcow2,
+    /// Azure, Hyper-V.
+    Vhd,
+    /// VMware.
+    Vmdk,
+    /// Google: a .tar.gz.
+    Gce,
 }
 
 /// What to renew.
@@ -77,6 +172,48 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         }
         Command::Key(options) => make_key(&options.file),
         Command::Sign(options) => sign(&options),
+        Command::SecureBootKey(SecureBootKey { folder, also }) => {
+            Signer::create(&folder, &also)?;
+            println!("podium image build --secure-boot {}", folder.display());
+            Ok(())
+        }
+        Command::Iso(Iso { export, secure_boot }) => export.make(dir, |image, config| {
+            let keys = secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
+            export::iso(
+                &std::fs::read(image.uki())?,
+                config,
+                &keys.unwrap_or_default(),
+                &export.out,
+            )
+        }),
+        Command::Disk(Disk { export, format, size }) => export.make(dir, |image, config| {
+            export::disk(&image.disk(), (format.into(), size), config, &export.out)
+        }),
+    }
+}
+
+impl From<Format> for export::Format {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Raw => Self::Raw,
+            Format::Qcow2 => Self::Qcow2,
+            Format::Vhd => Self::Vhd,
+            Format::Vmdk => Self::Vmdk,
+            Format::Gce => Self::Gce,
+        }
+    }
+}
+
+impl Export {
+    fn make(
+        &self,
+        dir: &Path,
+        write: impl FnOnce(&OsImage, Option<&str>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let image = OsImage::open(&self.image.clone().unwrap_or_else(|| dir.join("image")))?;
+        write(&image, self.config.as_deref().map(read_config).transpose()?.as_deref())?;
+        println!("{}", self.out.display());
+        Ok(())
     }
 }
 
@@ -89,10 +226,7 @@ fn packages(dir: &Path) -> anyhow::Result<PathBuf> {
 
 fn make_key(path: &Path) -> anyhow::Result<()> {
     let pem = new_key()?;
-    let mut options = std::fs::File::options();
-    let file = options.write(true).create_new(true).mode(0o600).open(path);
-    let mut file = file.with_context(|| path.display().to_string())?;
-    file.write_all(pem.as_bytes()).with_context(|| path.display().to_string())?;
+    secret::write(path, &pem)?;
     println!("cluster.upgradeKeys: [\"{}\"]", SigningKey::read(&pem)?.public());
     Ok(())
 }
@@ -125,6 +259,17 @@ fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()>
         out: out.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         allow_newer: options.allow_newer,
+        variant: Variant {
+            hardware: match options.hardware {
+                Hardware::Cloud => podium_image::Hardware::Cloud,
+                Hardware::Metal => podium_image::Hardware::Metal,
+            },
+            firmware: options.firmware,
+            modules: options.module,
+            config_url: options.config_url,
+            signer: options.secure_boot.as_deref().map(Signer::open).transpose()?,
+            enrols: options.enrol,
+        },
     })?;
     for note in &artifacts.notes {
         eprintln!("podium: note: {note}");

@@ -16,10 +16,12 @@ mod form;
 mod image;
 mod kubeconfig;
 mod logs;
+mod machine;
 mod new;
 mod objects;
 mod progress;
 mod recover;
+mod secret;
 mod snapshot;
 mod status;
 mod supervise;
@@ -48,6 +50,11 @@ enum Command {
     /// Make a cluster's secrets, or run one of the commands below.
     #[command(subcommand)]
     Cluster(Cluster),
+    /// Set a machine up, let it in, change its config, or open its disk.
+    #[command(subcommand)]
+    Machine(machine::Command),
+    /// Have a machine forget its images, or who it is, or Podium.
+    Reset(machine::Reset),
     /// Have the machines that there are form a cluster, fewer than their config expects.
     Form(form::Options),
     #[command(flatten)]
@@ -130,6 +137,8 @@ fn main() -> ExitCode {
     let dir = &arguments.dir;
     let result = match arguments.command {
         Command::Image(command) => image::run(dir, command),
+        Command::Machine(command) => machine::run(dir, command),
+        Command::Reset(options) => machine::reset(dir, &options),
         Command::Form(options) => form::run(&options),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
         Command::Cluster(Cluster::Run(run)) | Command::Run(run) => run_command(dir, run),

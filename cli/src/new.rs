@@ -2,11 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
 use podium_qemu_tests::credentials::Credentials;
 
-use crate::Name;
+use crate::{Name, secret};
 
 /// What to make.
 #[derive(Debug, Args)]
@@ -30,13 +32,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         bail!("{} exists: a cluster's config is never overwritten", config_file.display());
     }
     let credentials = Credentials::create(&folder)?;
-    let config = credentials.machine_config(&options.name.name, options.expect)?.to_yaml()?;
-    std::fs::write(&config_file, config).with_context(|| config_file.display().to_string())?;
+    let mut voter = credentials.machine_config(&options.name.name, options.expect)?;
+    let mut worker = voter.clone();
+    voter.cluster.voter_token = Some(URL_SAFE_NO_PAD.encode(secret::random()?));
+    worker.cluster.expect = Some(0);
+    let worker_file = folder.join("worker.yaml");
+    secret::write(&config_file, &voter.to_yaml()?)?;
+    secret::write(&worker_file, &worker.to_yaml()?)?;
     println!("{}", config_file.display());
     println!(
-        "  is the config of all {} machines: put it on the ESP as podium/config.yaml.",
+        "  is the config of the first {} machines, and of later ones that may vote: docs/metal.md says how they get it.",
         options.expect
     );
+    println!("{}", worker_file.display());
+    println!("  is that of machines which join as workers, and stay so.");
     println!("{}", folder.join("admin.key").display());
     println!("  is the administrator's key. Nobody else has it, and it cannot be got back.");
     Ok(())

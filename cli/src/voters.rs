@@ -55,9 +55,9 @@ pub(crate) struct Api {
 #[derive(Debug, Args)]
 pub(crate) struct Machine {
     /// Its name, as `kubectl get machines` has it.
-    machine: String,
+    pub(crate) machine: String,
     #[command(flatten)]
-    at: Where,
+    pub(crate) at: Where,
 }
 
 /// What an administrator says of a machine's vote.

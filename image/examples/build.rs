@@ -21,6 +21,7 @@ fn main() -> anyhow::Result<()> {
         out,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         allow_newer: false,
+        variant: podium_image::Variant::default(),
     })?;
     for note in &artifacts.notes {
         println!("note: {note}");

@@ -1,11 +1,12 @@
 //! The whole build, step by step.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use podium_init::config;
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
+use podium_init::{config, sealing};
 
 use crate::bytes::sha256_hex;
 use crate::deb::{self, Tree};
@@ -13,7 +14,8 @@ use crate::fetch::{self, FetchError};
 use crate::initramfs::{self, Contents, Effort};
 use crate::lock::{Lock, Role};
 use crate::release::{os_release, podium_release};
-use crate::{disk, modules, template, uki};
+use crate::secure_boot::Signer;
+use crate::{Variant, disk, modules, template, uki};
 
 /// As Debian calls it.
 const ARCHITECTURE: &str = "amd64";
@@ -34,6 +36,8 @@ pub struct BuildOptions {
     /// Go on with the newest input when a locked one has left the archive. Such a build says so in
     /// [`Artifacts::notes`] and is not reproducible from the lock.
     pub allow_newer: bool,
+    /// What is special about it.
+    pub variant: Variant,
 }
 
 /// The finished files.
@@ -66,7 +70,9 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     fs::create_dir_all(&options.out)
         .with_context(|| format!("making {}", options.out.display()))?;
     let mut notes = Vec::new();
-    let kernel_package = input(options, &lock, Role::Kernel, &mut notes)?;
+    let variant = &options.variant;
+    let (signer, command_line) = (variant.signer.as_ref(), variant.command_line()?);
+    let kernel_package = input(options, &lock, variant.hardware.kernel(), &mut notes)?;
     let boot_package = input(options, &lock, Role::Boot, &mut notes)?;
     let certificate_package = input(options, &lock, Role::Certificates, &mut notes)?;
     check_mke2fs(options, &lock, &mut notes)?;
@@ -82,11 +88,15 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let boot_tree = deb::files(&boot_package, |path| path.contains("/boot/efi/"))?.files;
     let (_, stub) = only(&boot_tree, |path| path.ends_with("/linuxx64.efi.stub"))?;
     let (_, boot_manager) = only(&boot_tree, |path| path.ends_with("/systemd-bootx64.efi"))?;
+    let boot_manager = &signer.map_or(Ok(boot_manager.clone()), |it| it.sign(boot_manager))?;
+    let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
+    let enrolment = disk::enrolment_files(&keys, variant.enrols);
 
     let built = kernel_contents.modified_seconds;
     let os_release = os_release(version, built);
-    let modules = modules::select(kernel_tree, modules::WANTED)?;
-    let (_, built_in) = only(kernel_tree, |path| path.ends_with("/modules.builtin"))?;
+    let built_in = modules::built_in(only(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
+    let wanted = modules::list(variant.hardware, &variant.modules, &built_in);
+    let modules = modules::select(kernel_tree, &wanted, variant.hardware)?;
     let tree = initramfs::tree(&Contents {
         init: &program(options, "init")?,
         node: &program(options, "node")?,
@@ -97,9 +107,10 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         boot_manager,
         os_release: &os_release,
         podium_release: &podium_release(version, uname, built),
+        more: &own_files(variant, boot_manager, &enrolment)?,
     });
     let initramfs = initramfs::pack(&tree, Effort::Great).context("compressing the initramfs")?;
-    let drivers = modules.files.keys().cloned().chain(modules::built_in(built_in));
+    let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
     let uki = uki::assemble(&uki::Parts {
         stub,
         manifest: &Manifest {
@@ -110,11 +121,12 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
             drivers: drivers.collect(),
             ..Manifest::default()
         },
-        command_line: uki::CMDLINE,
+        command_line: &command_line,
         os_release: &os_release,
         uname,
         kernel,
         initramfs: &initramfs,
+        signer,
     })?;
 
     let artifacts = Artifacts {
@@ -122,7 +134,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         kernel: options.out.join("vmlinuz"),
         initramfs: options.out.join("initramfs.zst"),
         disk: options.out.join(format!("podium-{version}.raw")),
-        cmdline: uki::CMDLINE.to_owned(),
+        cmdline: command_line,
         notes,
     };
     for (path, bytes) in
@@ -130,8 +142,29 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     {
         fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))?;
     }
-    disk::write(&artifacts.disk, &disk::esp_files(version, &uki, boot_manager))?;
+    let mut files = disk::esp_files(version, &uki, boot_manager);
+    files.extend(enrolment);
+    disk::write(&artifacts.disk, &files, variant.hardware.esp_bytes())?;
     Ok(artifacts)
+}
+
+/// What the root file system has that depends on the variant, by path.
+fn own_files(
+    variant: &Variant,
+    boot_manager: &[u8],
+    enrolment: &disk::EspFiles<'_>,
+) -> Result<BTreeMap<String, Vec<u8>>> {
+    let firmware = variant.firmware_files()?.into_iter();
+    let mut files: BTreeMap<_, _> =
+        firmware.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)).collect();
+    let mut loader = disk::loader_files(boot_manager);
+    loader.extend(enrolment.clone());
+    let esp = disk::esp(&loader, &[1; 32], variant.hardware.esp_bytes())?;
+    files.insert("lib/podium/esp.template".to_owned(), template::pack(&esp));
+    if let Some(signer) = &variant.signer {
+        files.insert(sealing::SIGNER.trim_start_matches('/').to_owned(), signer.modulus()?);
+    }
+    Ok(files)
 }
 
 /// Renews the lock from the archive that apt knows.

@@ -11,6 +11,7 @@ use podium_init::os_image::{Manifest, OsVersion, sections};
 use crate::initramfs::{self, Effort};
 use crate::newc::{self, Node, Tree};
 use crate::release::{built, os_release, podium_release};
+use crate::secure_boot::Signer;
 use crate::uki::{self, Parts};
 
 pub mod faulty;
@@ -26,6 +27,8 @@ pub struct Change {
     pub root: Option<Tree>,
     /// What is spoiled, if anything is.
     pub damage: Option<Damage>,
+    /// Who signs it; the signature of the image before is none for this one.
+    pub signer: Option<Signer>,
 }
 
 /// Damage that no check finds, because the image was made with it.
@@ -62,7 +65,7 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     initramfs.resize(initramfs.len().next_multiple_of(4), 0);
     initramfs.extend(newc::write(&files.map(file).into()));
     let command_line = format!("{} {}", text(".cmdline")?, change.command_line);
-    Ok(uki::assemble(&Parts {
+    uki::assemble(&Parts {
         stub,
         manifest: &Manifest { version: change.version, ..known },
         command_line: command_line.trim_end(),
@@ -70,7 +73,8 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
         uname,
         kernel: section(".linux")?,
         initramfs: &initramfs,
-    })?)
+        signer: change.signer.as_ref(),
+    })
 }
 
 /// The root file system of an image, as it was built: not of a derived one.
@@ -104,6 +108,7 @@ mod tests {
             uname: "6.12",
             kernel: b"a kernel",
             initramfs,
+            signer: None,
         })
         .expect("an image")
     }

@@ -22,8 +22,9 @@ pub const STATE_NAME: &str = "PODIUM-STATE";
 
 const SECTOR_BYTES: u64 = 512;
 const MIB: u64 = 1 << 20;
-/// Two images and a third while it is written, the boot manager, and the machine config.
-const ESP_BYTES: u64 = 128 * MIB;
+/// What firmware starts on a disk that it knows nothing of.
+pub(crate) const LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
+const SETTINGS: &str = "loader/loader.conf";
 /// A folder then has 32 entries before the firmware, which counts boots by writing names, has to enlarge it.
 const CLUSTER_BYTES: u32 = 1024;
 /// What the template needs; a real disk is larger, and STATE is grown to its end.
@@ -55,42 +56,62 @@ pub enum DiskError {
     },
 }
 
-/// Files of the ESP by path; folders are made as needed.
+/// Files of the ESP by path; folders are made as needed, and one that ends in `/` stays empty.
 pub type EspFiles<'a> = BTreeMap<String, &'a [u8]>;
 
 /// The files of an ESP that boots `uki` through systemd-boot. The image is on trial, so that every installation shows whether its firmware
 /// counts boots.
 pub fn esp_files<'a>(version: OsVersion, uki: &'a [u8], boot_manager: &'a [u8]) -> EspFiles<'a> {
+    let mut files = loader_files(boot_manager);
+    files.insert(format!("EFI/Linux/{}", file_name(version, Some(Tries::NEW))), uki);
+    files
+}
+
+/// The same without an image.
+pub(crate) fn loader_files(boot_manager: &[u8]) -> EspFiles<'_> {
     BTreeMap::from([
-        ("EFI/BOOT/BOOTX64.EFI".to_owned(), boot_manager),
-        (format!("EFI/Linux/{}", file_name(version, Some(Tries::NEW))), uki),
+        (LOADER.to_owned(), boot_manager),
+        ("EFI/Linux/".to_owned(), [].as_slice()),
         // No menu, no editor, no default: the newest entry with tries left boots at once.
-        ("loader/loader.conf".to_owned(), b"timeout 0\neditor no\n".as_slice()),
+        (SETTINGS.to_owned(), b"timeout 0\neditor no\n"),
     ])
+}
+
+/// What the boot manager needs to give keys to firmware that has none: from its menu, or `by_itself`.
+pub(crate) fn enrolment_files(keys: &[(String, Vec<u8>)], by_itself: bool) -> EspFiles<'_> {
+    let file = |(name, bytes)| (format!("loader/keys/auto/{name}"), Vec::as_slice(bytes));
+    let forced = b"timeout 0\neditor no\nsecure-boot-enroll force\n".as_slice();
+    let settings = by_itself.then(|| (SETTINGS.to_owned(), forced));
+    keys.iter().map(|(name, bytes)| file((name, bytes))).chain(settings).collect()
 }
 
 /// Writes the disk image to `path`, sparse.
 ///
 /// # Errors
 /// [`DiskError`].
-pub fn write(path: &Path, files: &EspFiles<'_>) -> Result<(), DiskError> {
+pub fn write(path: &Path, files: &EspFiles<'_>, esp_bytes: u64) -> Result<(), DiskError> {
     let mut seed = Sha256::new();
     for (name, bytes) in files {
         seed.update(name);
         seed.update(bytes);
     }
     let seed: [u8; 32] = seed.finalize().into();
-    let total = ESP_START + ESP_BYTES + STATE_BYTES + MIB;
+    let total = ESP_START + esp_bytes + STATE_BYTES + MIB;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     file.set_len(total)?;
-    write_table(&mut file, &seed, total)?;
-    let esp = esp(files, &seed)?;
+    write_table(&mut file, &seed, total, esp_bytes)?;
+    let esp = esp(files, &seed, esp_bytes)?;
     write_sparse(&mut file, ESP_START, &esp)?;
     file.sync_all()?;
     Ok(())
 }
 
-fn write_table(file: &mut File, seed: &[u8; 32], total: u64) -> Result<(), DiskError> {
+fn write_table(
+    file: &mut File,
+    seed: &[u8; 32],
+    total: u64,
+    esp_bytes: u64,
+) -> Result<(), DiskError> {
     let sectors = u32::try_from(total / SECTOR_BYTES - 1).unwrap_or(u32::MAX);
     gpt::mbr::ProtectiveMBR::with_lb_size(sectors)
         .overwrite_lba0(file)
@@ -109,7 +130,7 @@ fn write_table(file: &mut File, seed: &[u8; 32], total: u64) -> Result<(), DiskE
                 guid(seed, "esp"),
                 "PODIUM-ESP",
                 sector(ESP_START),
-                sector(ESP_BYTES),
+                sector(esp_bytes),
             )?,
         ),
         (
@@ -118,7 +139,7 @@ fn write_table(file: &mut File, seed: &[u8; 32], total: u64) -> Result<(), DiskE
                 STATE_TYPE,
                 guid(seed, "state"),
                 STATE_NAME,
-                sector(ESP_START + ESP_BYTES),
+                sector(ESP_START + esp_bytes),
                 sector(STATE_BYTES),
             )?,
         ),
@@ -177,16 +198,30 @@ fn dated() -> fatfs::FsOptions {
 }
 
 /// A FAT32 file system.
-fn esp(files: &EspFiles<'_>, seed: &[u8; 32]) -> Result<Vec<u8>, DiskError> {
-    let mut disk = Cursor::new(vec![0u8; usize::try_from(ESP_BYTES).unwrap_or_default()]);
+pub(crate) fn esp(files: &EspFiles<'_>, seed: &[u8; 32], bytes: u64) -> Result<Vec<u8>, DiskError> {
+    let mut disk = Cursor::new(vec![0u8; usize::try_from(bytes).unwrap_or_default()]);
     let [a, b, c, d, ..] = *seed;
     let options = fatfs::FormatVolumeOptions::new()
         .fat_type(fatfs::FatType::Fat32)
         .bytes_per_cluster(CLUSTER_BYTES)
         .volume_id(u32::from_le_bytes([a, b, c, d]))
         .volume_label(*b"PODIUM-ESP ");
-    fatfs::format_volume(&mut disk, options)?;
-    let volume = fatfs::FileSystem::new(&mut disk, dated())?;
+    let free = fill(&mut disk, options, files)?;
+    let file = files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0);
+    if free < 2 * file.next_multiple_of(CLUSTER_BYTES.into()) {
+        return Err(DiskError::Room { file, free });
+    }
+    Ok(disk.into_inner())
+}
+
+/// Makes a file system with these files, and says how many bytes are free in it.
+pub(crate) fn fill(
+    disk: &mut Cursor<Vec<u8>>,
+    options: fatfs::FormatVolumeOptions,
+    files: &EspFiles<'_>,
+) -> io::Result<u64> {
+    fatfs::format_volume(&mut *disk, options)?;
+    let volume = fatfs::FileSystem::new(disk, dated())?;
     for (path, bytes) in files {
         let mut folder = volume.root_dir();
         let mut parts: Vec<&str> = path.split('/').collect();
@@ -194,15 +229,13 @@ fn esp(files: &EspFiles<'_>, seed: &[u8; 32]) -> Result<Vec<u8>, DiskError> {
         for part in parts {
             folder = folder.create_dir(part)?;
         }
-        folder.create_file(name)?.write_all(bytes)?;
+        if !name.is_empty() {
+            folder.create_file(name)?.write_all(bytes)?;
+        }
     }
-    let free = u64::from(volume.stats()?.free_clusters()) * u64::from(CLUSTER_BYTES);
-    let file = files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0);
-    if free < 2 * file.next_multiple_of(CLUSTER_BYTES.into()) {
-        return Err(DiskError::Room { file, free });
-    }
+    let room = volume.stats()?;
     volume.unmount()?;
-    Ok(disk.into_inner())
+    Ok(u64::from(room.free_clusters()) * u64::from(room.cluster_size()))
 }
 
 /// Writes only what is not zero, so that the file takes no more room than its contents.
@@ -219,13 +252,22 @@ fn write_sparse(file: &mut File, at: u64, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
+/// The ESP of a disk image, which says itself how many sectors it has.
+fn esp_of(mut disk: File) -> io::Result<fscommon::StreamSlice<File>> {
+    let mut sectors = [0; 4];
+    disk.seek(SeekFrom::Start(ESP_START + 32))?;
+    disk.read_exact(&mut sectors)?;
+    let bytes = u64::from(u32::from_le_bytes(sectors)) * SECTOR_BYTES;
+    fscommon::StreamSlice::new(disk, ESP_START, ESP_START + bytes)
+}
+
 /// Puts a machine config on the ESP of a finished disk image, where `init` looks for it (`/podium/config.yaml`).
 ///
 /// # Errors
 /// [`DiskError::Io`].
 pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
     let file = File::options().read(true).write(true).open(path)?;
-    let part = fscommon::StreamSlice::new(file, ESP_START, ESP_START + ESP_BYTES)?;
+    let part = esp_of(file)?;
     let volume = fatfs::FileSystem::new(fscommon::BufStream::new(part), dated())?;
     {
         let folder = volume.root_dir().create_dir("podium")?;
@@ -243,7 +285,7 @@ pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
 /// # Errors
 /// [`DiskError::Io`], also when there is no such file.
 pub fn read_esp_file(path: &Path, name: &str) -> Result<Vec<u8>, DiskError> {
-    let part = fscommon::StreamSlice::new(File::open(path)?, ESP_START, ESP_START + ESP_BYTES)?;
+    let part = esp_of(File::open(path)?)?;
     let volume = fatfs::FileSystem::new(
         ReadOnly(part),
         fatfs::FsOptions::new().update_accessed_date(false),
@@ -261,7 +303,7 @@ pub type EspFile = (String, Option<Vec<u8>>);
 /// # Errors
 /// [`DiskError::Io`].
 pub fn read_esp(path: &Path) -> Result<Vec<EspFile>, DiskError> {
-    let mut part = fscommon::StreamSlice::new(File::open(path)?, ESP_START, ESP_START + ESP_BYTES)?;
+    let mut part = esp_of(File::open(path)?)?;
     let mut bytes = Vec::new();
     part.read_to_end(&mut bytes)?;
     let volume = fatfs::FileSystem::new(Cursor::new(bytes), fatfs::FsOptions::new())?;
@@ -317,6 +359,7 @@ mod tests {
 
     use super::*;
 
+    const ESP_BYTES: u64 = 128 * MIB;
     const VERSION: OsVersion = OsVersion { major: 1, minor: 2, patch: 3 };
 
     #[test]
@@ -324,8 +367,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let files = esp_files(VERSION, b"a kernel", b"a boot manager");
         let (one, two) = (folder.path().join("one.raw"), folder.path().join("two.raw"));
-        write(&one, &files).expect("written");
-        write(&two, &files).expect("written");
+        write(&one, &files, ESP_BYTES).expect("written");
+        write(&two, &files, ESP_BYTES).expect("written");
         assert_eq!(std::fs::read(&one).expect("read"), std::fs::read(&two).expect("read"));
         let output = std::process::Command::new("sfdisk")
             .arg("--dump")
@@ -342,7 +385,8 @@ mod tests {
     fn a_config_can_be_put_on_the_esp_twice() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
-        write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager")).expect("written");
+        write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager"), ESP_BYTES)
+            .expect("written");
         put_config(&path, "kind: a long first version\n").expect("put");
         put_config(&path, "kind: second\n").expect("put");
         assert_eq!(read_esp_file(&path, "podium/config.yaml").expect("read"), b"kind: second\n");
@@ -360,7 +404,7 @@ mod tests {
     #[test]
     fn slots_have_dates_that_firmware_takes() {
         let files = esp_files(VERSION, b"a kernel", b"a boot manager");
-        let bytes = Cursor::new(esp(&files, &[1; 32]).expect("written"));
+        let bytes = Cursor::new(esp(&files, &[1; 32], ESP_BYTES).expect("written"));
         let volume = fatfs::FileSystem::new(bytes, fatfs::FsOptions::new()).expect("a volume");
         let folder = volume.root_dir().open_dir("EFI/Linux").expect("the slots");
         let slots: Vec<_> =
@@ -376,16 +420,18 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
         let large = vec![1; 43 << 20];
-        let refused = write(&path, &esp_files(VERSION, &large, b"a boot manager"));
+        let refused = write(&path, &esp_files(VERSION, &large, b"a boot manager"), ESP_BYTES);
         assert!(matches!(refused, Err(DiskError::Room { .. })), "{refused:?}");
-        write(&path, &esp_files(VERSION, &large[..42 << 20], b"a boot manager")).expect("room");
+        write(&path, &esp_files(VERSION, &large[..42 << 20], b"a boot manager"), ESP_BYTES)
+            .expect("room");
     }
 
     #[test]
     fn a_finished_disk_takes_another_image() {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, image) = (folder.path().join("disk.raw"), folder.path().join("image"));
-        write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager")).expect("written");
+        write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager"), ESP_BYTES)
+            .expect("written");
         std::fs::write(&image, b"another kernel").expect("written");
         let mut partition = Partition::open_inside(&path, ESP_START).expect("a partition");
         let newer = OsVersion { patch: 4, ..VERSION };

@@ -189,7 +189,7 @@ fn newest(role: Role) -> Result<(String, String), FetchError> {
         reason: format!("{series} is not in the archive"),
     };
     let version = field("Version:").ok_or_else(missing)?;
-    if role != Role::Kernel {
+    if !matches!(role, Role::Kernel | Role::MetalKernel) {
         return Ok((series.to_owned(), version));
     }
     let depends = field("Depends:").ok_or_else(missing)?;

@@ -5,12 +5,16 @@
 //! | `/init`, `/node`, `/shim` | the three programs, and the only executables |
 //! | `/lib/modules/NAME.ko`, `/lib/modules/index` | kernel modules (see [`crate::modules`]) |
 //! | `/lib/podium/state.template` | the empty STATE file system (see [`crate::template`]) |
+//! | `/lib/modules/NAME.ko.xz`, `/lib/firmware/` | on metal: drivers that most machines never load, and what their cards ask for |
+//! | `/lib/podium/esp.template` | the EFI system partition without an image, for the installer |
+//! | `/lib/podium/signer` | if the image is signed: the public key |
 //! | `/lib/podium/loader.efi` | the boot manager, for machines that have an older one |
 //! | `/etc/ssl/certs/ca-certificates.crt` | the public certificate authorities |
 //! | `/etc/os-release`, `/etc/podium-release` | names and versions; the second has the kernel's and the build's time |
 //! | `/etc/resolv.conf` | a link to `/run/podium/resolv.conf`, which `init` keeps |
 //! | `/dev /proc /sys /run /tmp /var /newroot` | mount points |
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use crate::modules::Modules;
@@ -37,6 +41,8 @@ pub struct Contents<'a> {
     pub os_release: &'a str,
     /// Text of `/etc/podium-release`.
     pub podium_release: &'a str,
+    /// More files, by their paths; their folders are made.
+    pub more: &'a BTreeMap<String, Vec<u8>>,
 }
 
 const FOLDERS: &[&str] = &[
@@ -79,6 +85,11 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     {
         tree.insert(name.to_owned(), Node::File(0o755, program.to_vec()));
     }
+    for path in contents.more.keys() {
+        for (folder, _) in path.match_indices('/').map(|(at, _)| path.split_at(at)) {
+            tree.insert(folder.to_owned(), Node::Folder(0o755));
+        }
+    }
     // The kernel opens it for PID 1 before any devtmpfs is mounted.
     tree.insert("dev/console".to_owned(), Node::Device(0o600, 5, 1));
     tree.insert("dev/null".to_owned(), Node::Device(0o666, 1, 3));
@@ -88,6 +99,10 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     for (name, bytes) in &contents.modules.files {
         file(&format!("lib/modules/{name}.ko"), bytes);
     }
+    for (name, bytes) in &contents.modules.packed {
+        file(&format!("lib/modules/{name}.ko.xz"), bytes);
+    }
+    contents.more.iter().for_each(|(path, bytes)| file(path, bytes));
     file("lib/modules/index", contents.modules.index.as_bytes());
     file("lib/podium/state.template", contents.template);
     file("lib/podium/loader.efi", contents.boot_manager);
@@ -126,7 +141,7 @@ mod tests {
     #[test]
     fn there_are_three_executables_and_no_shell() {
         let modules =
-            Modules { files: [("overlay".to_owned(), vec![1])].into(), index: String::new() };
+            Modules { files: [("overlay".to_owned(), vec![1])].into(), ..Modules::default() };
         let tree = tree(&Contents {
             init: b"i",
             node: b"n",
@@ -137,6 +152,7 @@ mod tests {
             boot_manager: b"b",
             os_release: "",
             podium_release: "",
+            more: &BTreeMap::new(),
         });
         let executables: Vec<&str> = tree
             .iter()

@@ -2,11 +2,12 @@
 //!
 //! ```text
 //! Debian packages ──lock──► fetch ──► deb ──► kernel, modules, stub, boot manager, certificates
-//! init, node, shim (static programs) ──► initramfs ──► uki ──► disk (ESP with systemd-boot and the UKI, STATE)
+//! init, node, shim (static programs) ──► initramfs ──► uki ──► disk (ESP with systemd-boot and the UKI, STATE) ──► export
 //! ```
 //!
 //! [`build`] is a function of its inputs: the same programs, the same locked packages and the same version give the
-//! same bytes, in any folder, at any time, by any user. It needs no root and no loop device. Nothing here boots
+//! same bytes, in any folder, at any time, by any user. An image that is signed for Secure Boot has the
+//! time of its signature in it. It needs no root and no loop device. Nothing here boots
 //! anything: that is the rig's job.
 //!
 //! The on-disk facts that other programs rely on (file names in the initramfs, partition names and types, the format
@@ -18,6 +19,7 @@ pub mod deb;
 pub mod derive;
 pub mod disk;
 pub mod elf;
+pub mod export;
 pub mod fetch;
 pub mod initramfs;
 pub mod lock;
@@ -25,11 +27,15 @@ pub mod modules;
 pub mod newc;
 pub mod pe;
 pub mod release;
+pub mod secure_boot;
 pub mod sign;
 pub mod template;
 pub mod uki;
 
 mod assemble;
+mod tool;
+mod variant;
 
 pub use assemble::{Artifacts, BuildOptions, build, checksum, pin};
 pub use fetch::FetchError;
+pub use variant::{Hardware, Variant};

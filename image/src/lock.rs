@@ -9,8 +9,10 @@ use std::fmt::Write as _;
 /// What an input is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// The kernel and its modules.
+    /// The kernel and its modules, for virtual machines.
     Kernel,
+    /// The same with the drivers of real ones.
+    MetalKernel,
     /// systemd's EFI stub and boot manager.
     Boot,
     /// The public certificate authorities.
@@ -21,12 +23,14 @@ pub enum Role {
 
 impl Role {
     /// All, in the order of the lock file.
-    pub const ALL: [Self; 4] = [Self::Kernel, Self::Boot, Self::Certificates, Self::Mke2fs];
+    pub const ALL: [Self; 5] =
+        [Self::Kernel, Self::MetalKernel, Self::Boot, Self::Certificates, Self::Mke2fs];
 
     /// The word in the lock file.
     pub fn word(self) -> &'static str {
         match self {
             Self::Kernel => "kernel",
+            Self::MetalKernel => "metal-kernel",
             Self::Boot => "boot",
             Self::Certificates => "certificates",
             Self::Mke2fs => "mke2fs",
@@ -37,6 +41,7 @@ impl Role {
     pub fn series(self) -> &'static str {
         match self {
             Self::Kernel => "linux-image-6.12-cloud-amd64",
+            Self::MetalKernel => "linux-image-6.12-amd64",
             Self::Boot => "systemd-boot-efi",
             Self::Certificates => "ca-certificates",
             Self::Mke2fs => "e2fsprogs",
@@ -46,7 +51,7 @@ impl Role {
     /// Whether the input is taken from the archive; otherwise it is a program of the building machine.
     pub fn is_downloaded(self) -> bool {
         match self {
-            Self::Kernel | Self::Boot | Self::Certificates => true,
+            Self::Kernel | Self::MetalKernel | Self::Boot | Self::Certificates => true,
             Self::Mke2fs => false,
         }
     }
@@ -174,7 +179,8 @@ mod tests {
     fn example() -> String {
         let sha = "a".repeat(64);
         format!(
-            "# head\nkernel linux 6.12-1 {sha} 5\nboot sd 252 {sha} 6\ncertificates ca 1 {sha} 7\nmke2fs e2fsprogs 1.47\n"
+            "# head\nkernel linux 6.12-1 {sha} 5\nboot sd 252 {sha} 6\ncertificates ca 1 {sha} 7\nmke2fs e2fsprogs 1.47\n\
+             metal-kernel linux 6.12-1 {sha} 8\n"
         )
     }
 

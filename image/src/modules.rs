@@ -2,7 +2,8 @@
 //!
 //! Debian's package has no modules.dep, so dependencies come from the modules' own `.modinfo`. The modules are carried
 //! decompressed: the initramfs is compressed as a whole, and the kernel's xz decoder is slow where it matters most,
-//! under emulation. `init` deletes a module's file once it is loaded, so the size costs nothing for long.
+//! under emulation. `init` deletes a module's file once it is loaded, so the size costs nothing for long. On metal most drivers
+//! are never loaded, and stay in memory for what may be plugged in: those stay compressed.
 //!
 //! The index is a text file, one fact per line:
 //!
@@ -15,10 +16,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use crate::Hardware;
 use crate::deb::{self, DebError};
 use crate::elf::{self, ElfError};
 
 mod list;
+mod metal;
 
 pub use list::{BUSES, WANTED, Wanted, When};
 
@@ -54,6 +57,9 @@ pub enum ModuleError {
     /// Modules need each other in a circle.
     #[error("the module {0} depends on itself")]
     Circle(String),
+    /// The image for metal would not drive one of `cards.txt`.
+    #[error("no driver for {0}")]
+    Card(String),
 }
 
 /// What a module says about itself.
@@ -70,6 +76,8 @@ pub struct ModuleInfo {
 pub struct Modules {
     /// The files by canonical name (dashes as underscores), decompressed.
     pub files: BTreeMap<String, Vec<u8>>,
+    /// Those that are left as Debian has compressed them.
+    pub packed: BTreeMap<String, Vec<u8>>,
     /// The text for `init`.
     pub index: String,
 }
@@ -104,11 +112,26 @@ pub fn parse_modinfo(section: &[u8]) -> ModuleInfo {
     info
 }
 
+/// What an image for this hardware has, and `more` by their names; without what its kernel has `built_in`.
+pub fn list<'a>(hardware: Hardware, more: &'a [String], built_in: &[String]) -> Vec<Wanted<'a>> {
+    let metal = metal::all().filter(|_| hardware == Hardware::Metal);
+    let more = more.iter().map(|name| list::wanted(name, When::Hardware, "asked for"));
+    let mut all: Vec<Wanted<'a>> = WANTED.to_vec();
+    all.extend(metal.collect::<Vec<_>>());
+    all.extend(more);
+    all.retain(|wanted| !built_in.contains(&canonical(wanted.name)));
+    all
+}
+
 /// Selects `wanted` and all that they need from the kernel package's files (`…/NAME.ko.xz` by path).
 ///
 /// # Errors
 /// [`ModuleError`].
-pub fn select(package: &deb::Tree, wanted: &[Wanted]) -> Result<Modules, ModuleError> {
+pub fn select(
+    package: &deb::Tree,
+    wanted: &[Wanted],
+    hardware: Hardware,
+) -> Result<Modules, ModuleError> {
     let by_name: BTreeMap<String, &Vec<u8>> = package
         .iter()
         .filter_map(|(path, bytes)| {
@@ -116,6 +139,7 @@ pub fn select(package: &deb::Tree, wanted: &[Wanted]) -> Result<Modules, ModuleE
             Some((canonical(file.strip_suffix(".ko.xz")?), bytes))
         })
         .collect();
+    let is_metal = hardware == Hardware::Metal;
     let mut files = BTreeMap::new();
     let mut infos: BTreeMap<String, ModuleInfo> = BTreeMap::new();
     let mut open: Vec<(String, String)> =
@@ -131,22 +155,35 @@ pub fn select(package: &deb::Tree, wanted: &[Wanted]) -> Result<Modules, ModuleE
             .map_err(|source| ModuleError::Decompress { name: name.clone(), source })?;
         let section = elf::section(&file, ".modinfo")
             .map_err(|source| ModuleError::Elf { name: name.clone(), source })?;
-        let info = parse_modinfo(section);
+        let mut info = parse_modinfo(section);
+        let before = metal::BEFORE.iter().filter(|(of, _)| is_metal && *of == name);
+        info.depends.extend(before.map(|(_, needed)| (*needed).to_owned()));
         open.extend(info.depends.iter().map(|dependency| (dependency.clone(), name.clone())));
         infos.insert(name.clone(), info);
         files.insert(name, file);
     }
-    let index = index(&infos, wanted)?;
-    Ok(Modules { files, index })
+    if !is_metal {
+        return Ok(Modules { index: index(&infos, wanted, BUSES)?, files, ..Modules::default() });
+    }
+    metal::check_cards(&infos)?;
+    let mut always = Vec::new();
+    for wanted in wanted.iter().filter(|wanted| wanted.when != When::Hardware) {
+        closure(&infos, &canonical(wanted.name), &mut Vec::new(), &mut always)?;
+    }
+    let rare = files.extract_if(.., |name, _| !always.contains(name));
+    let packed = rare.filter_map(|(name, _)| Some((name.clone(), by_name.get(&name)?.to_vec())));
+    let packed = packed.collect();
+    Ok(Modules { files, packed, index: index(&infos, wanted, &[BUSES, metal::BUSES].concat())? })
 }
 
-/// Writes the index.
+/// Writes the index, with the aliases of these buses.
 ///
 /// # Errors
 /// [`ModuleError::Circle`].
 pub fn index(
     infos: &BTreeMap<String, ModuleInfo>,
     wanted: &[Wanted],
+    buses: &[&str],
 ) -> Result<String, ModuleError> {
     let mut text = String::new();
     for name in infos.keys() {
@@ -160,7 +197,7 @@ pub fn index(
     for (name, info) in infos {
         let unique: BTreeSet<&String> = info.aliases.iter().collect();
         for alias in
-            unique.into_iter().filter(|alias| BUSES.iter().any(|bus| alias.starts_with(bus)))
+            unique.into_iter().filter(|alias| buses.iter().any(|bus| alias.starts_with(bus)))
         {
             let _ = writeln!(text, "alias {} {name}", alias.replace(' ', "?"));
         }
@@ -226,7 +263,7 @@ mod tests {
         ]);
         let wanted = [Wanted { name: "virtio_net", when: When::Early, reason: "a test" }];
         assert_eq!(
-            index(&infos, &wanted).expect("no circle"),
+            index(&infos, &wanted, BUSES).expect("no circle"),
             "module failover\nmodule net_failover failover\nmodule virtio_net failover net_failover\n\
              alias virtio:d00000001v* virtio_net\nload early virtio_net\n"
         );
@@ -238,13 +275,13 @@ mod tests {
             ("a".to_owned(), info(&["b"], &[])),
             ("b".to_owned(), info(&["a"], &[])),
         ]);
-        assert!(matches!(index(&infos, &[]), Err(ModuleError::Circle(_))));
+        assert!(matches!(index(&infos, &[], BUSES), Err(ModuleError::Circle(_))));
     }
 
     #[test]
     fn a_module_that_the_kernel_lacks_is_named() {
         let wanted = [Wanted { name: "no-such", when: When::Early, reason: "a test" }];
-        let error = select(&deb::Tree::new(), &wanted).expect_err("nothing there");
+        let error = select(&deb::Tree::new(), &wanted, Hardware::Cloud).expect_err("nothing there");
         assert_eq!(
             error.to_string(),
             "the kernel package has no module no_such, needed by the list"

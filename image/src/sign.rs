@@ -31,15 +31,19 @@ pub fn new_key() -> anyhow::Result<String> {
     Ok(format!("-----BEGIN {LABEL}-----\n{body}\n-----END {LABEL}-----\n"))
 }
 
+/// What is between the two lines of PEM.
+pub(crate) fn der_of(pem: &str) -> anyhow::Result<Vec<u8>> {
+    let body: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();
+    STANDARD.decode(body.trim()).context("the key is no PEM")
+}
+
 impl SigningKey {
     /// Reads a key.
     ///
     /// # Errors
     /// It is none, or another kind of key.
     pub fn read(pem: &str) -> anyhow::Result<Self> {
-        let body: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();
-        let der = STANDARD.decode(body.trim()).context("the key is no PEM")?;
-        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der)
+        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der_of(pem)?)
             .map_err(|error| anyhow!("the key is not Ed25519: {error}"))?;
         Ok(Self(pair))
     }

@@ -112,7 +112,7 @@ fn mke2fs(path: &Path) -> Result<(), TemplateError> {
 }
 
 /// Keeps only the blocks that hold something.
-fn pack(image: &[u8]) -> Vec<u8> {
+pub(crate) fn pack(image: &[u8]) -> Vec<u8> {
     let zero = [0u8; BLOCK_BYTES];
     let number = |value: usize| u32::try_from(value).unwrap_or(u32::MAX).to_le_bytes();
     let used: Vec<(usize, &[u8])> =

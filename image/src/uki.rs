@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use podium_init::os_image::{Manifest, SECTION};
 use sha2::{Digest as _, Sha256};
 
-use crate::pe::{self, PeError};
+use crate::pe;
+use crate::secure_boot::Signer;
 
 /// The command line that every boot of the image uses.
 ///
@@ -36,30 +37,36 @@ pub struct Parts<'a> {
     pub kernel: &'a [u8],
     /// The compressed initramfs.
     pub initramfs: &'a [u8],
+    /// Who signs it, for firmware and for TPMs.
+    pub signer: Option<&'a Signer>,
 }
 
 /// The EFI file.
 ///
 /// # Errors
-/// [`PeError`].
-pub fn assemble(parts: &Parts<'_>) -> Result<Vec<u8>, PeError> {
+/// The stub has no room for the sections, or it cannot be signed.
+pub fn assemble(parts: &Parts<'_>) -> anyhow::Result<Vec<u8>> {
     let digest = |bytes: &[u8]| -> [u8; 32] { Sha256::digest(bytes).into() };
     let contents = BTreeMap::from([
         (".initrd".to_owned(), digest(parts.initramfs)),
         (".linux".to_owned(), digest(parts.kernel)),
     ]);
-    let manifest = Manifest { contents, ..parts.manifest.clone() };
-    pe::append(
-        parts.stub,
-        &[
-            // First: whoever is offered an image reads its beginning only.
-            (SECTION, manifest.to_text().as_bytes()),
-            (".cmdline", parts.command_line.as_bytes()),
-            (".uname", parts.uname.as_bytes()),
-            (".initrd", parts.initramfs),
-            (".linux", parts.kernel),
-            // Last: the boot manager passes by an image in which it cannot read this, and so one that is cut off.
-            (".osrel", parts.os_release.as_bytes()),
-        ],
-    )
+    let manifest = Manifest { contents, ..parts.manifest.clone() }.to_text();
+    let (kernel, initramfs) = ((".linux", parts.kernel), (".initrd", parts.initramfs));
+    let command_line = (".cmdline", parts.command_line.as_bytes());
+    let os_release = (".osrel", parts.os_release.as_bytes());
+    // What the stub measures, in its order.
+    let vouched = parts.signer.map(|it| it.vouch(&[kernel, os_release, command_line, initramfs]));
+    let vouched = vouched.transpose()?;
+    // First: whoever is offered an image reads its beginning only.
+    let mut sections = vec![(SECTION, manifest.as_bytes()), command_line];
+    sections.extend([(".uname", parts.uname.as_bytes()), initramfs, kernel]);
+    sections.extend(vouched.as_ref().map(|text| (".pcrsig", text.as_bytes())));
+    // Last: the boot manager passes by an image in which it cannot read this, and so one that is cut off.
+    sections.push(os_release);
+    let plain = pe::append(parts.stub, &sections)?;
+    match parts.signer {
+        Some(signer) => signer.sign(&plain),
+        None => Ok(plain),
+    }
 }

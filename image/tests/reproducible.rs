@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use podium_image::{Artifacts, BuildOptions, build};
+use podium_image::{Artifacts, BuildOptions, Variant, build};
 
 fn cache() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages")
@@ -38,6 +38,7 @@ fn build_in(folder: &Path) -> Artifacts {
         version: "1.2.3".to_owned(),
         // Other inputs than the lock's make another image, and two equal ones all the same.
         allow_newer: true,
+        variant: Variant::default(),
     })
     .unwrap_or_else(|error| panic!("{error:#}"))
 }
@@ -110,6 +111,7 @@ fn an_input_that_left_the_archive_is_an_error_that_says_so() {
         out: folder.path().join("out"),
         version: "1.2.3".to_owned(),
         allow_newer: false,
+        variant: Variant::default(),
     };
     let error = build(&options).expect_err("the input is gone");
     let said = format!("{error:#}");

@@ -1,59 +1,104 @@
-//! The machine config in force, and where it comes from: the hypervisor, the EFI system partition, or the last good copy
-//! on STATE.
+//! The machine config in force, and which one that is.
+//!
+//! ```text
+//!  offered from outside ([`sources`]) ── new since it was last seen ──┐
+//!                                                                      ├──► in force, and kept on STATE ([`kept`])
+//!  applied by an administrator ── tried ── confirmed in time ─────────┘
+//! ```
+//!
+//! A config that is tried is on no disk, so whatever ends the boot ends it, too. On an encrypted STATE nothing from outside replaces the
+//! one that is kept: who has the machine in their hands would make themselves its administrator.
 
-use std::fs;
-use std::io;
-use std::path::Path;
+use std::time::Duration;
 
-use podium_init::config::{self, MachineConfig, Problem};
+use podium_init::config::{self, ConfigError, MachineConfig};
 use podium_init::protocol::{ConfigSource, ConfigStatus};
+use podium_init::{os_image, sealing};
 
 use crate::console::warn;
-use crate::esp;
 use crate::modules::ModuleLoader;
 
-/// QEMU's fw_cfg as the kernel shows it.
-const FW_CFG: &str = "/sys/firmware/qemu_fw_cfg/by_name/opt/podium/config/raw";
-/// On the EFI system partition.
-const ESP_FILE: &str = "podium/config.yaml";
-/// On STATE. It holds the cluster's token, as the ESP does, and only root reads it.
-const LAST_GOOD: &str = "/var/lib/podium/machine/config.yaml";
-/// A config is a page or two, and what its cluster is to run.
-const BYTES_MAX: u64 = 1 << 20;
+mod kept;
+mod sources;
+
+use kept::Kept;
+
+/// Between the word that a config will be tried and its coming into force: the word has to leave by the network as it was.
+const NOTICE: Duration = Duration::from_secs(1);
+
+/// A config, and the text that it was read from.
+#[derive(Clone)]
+pub(crate) struct Written {
+    pub(crate) config: MachineConfig,
+    pub(crate) text: String,
+}
+
+impl Written {
+    pub(crate) fn read(text: String) -> Result<Self, ConfigError> {
+        Ok(Self { config: config::decode(&text)?, text })
+    }
+
+    /// What it is called.
+    pub(crate) fn digest(&self) -> String {
+        let [a, b, c, d, e, f, ..] = sealing::sha256(&[self.text.as_bytes()]);
+        os_image::hex(&[a, b, c, d, e, f])
+    }
+}
+
+impl std::fmt::Debug for Written {
+    /// Without the text, which has secrets.
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.config.fmt(out)
+    }
+}
+
+/// A config that is tried.
+#[derive(Debug)]
+enum Attempt {
+    Announced { new: Written, begins: Duration, limit: Duration },
+    InForce { old: Written, ends: Duration, limit: Duration },
+}
 
 /// The config in force, if there is one.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveConfig {
-    config: Option<MachineConfig>,
+    written: Option<Written>,
     status: ConfigStatus,
-    /// The config's text, as long as it is new and not yet saved on STATE.
-    unsaved: Option<String>,
+    attempt: Option<Attempt>,
+    kept: Kept,
 }
 
 impl ActiveConfig {
-    /// Takes the hypervisor's config, or else that of the first EFI system partition that has one.
-    pub(crate) fn find(modules: &mut ModuleLoader) -> Self {
-        let problems = match find_text(modules) {
-            Ok(Some((source, text))) => match config::decode(&text) {
-                Ok(config) => {
-                    let status = ConfigStatus { source: Some(source), problems: Vec::new() };
-                    return Self { config: Some(config), status, unsaved: Some(text) };
-                }
+    /// Takes what is offered from outside, unless there is a config already.
+    pub(crate) fn look_outside(&mut self, modules: &mut ModuleLoader) {
+        if self.written.is_some() {
+            return;
+        }
+        self.status.problems = match sources::find(modules) {
+            Ok(Some((source, text))) => match Written::read(text) {
+                Ok(written) => return self.take(written, source),
                 Err(error) => error.problems,
             },
-            Ok(None) => vec![problem(
-                "there is none: neither from the hypervisor (fw_cfg opt/podium/config) nor as \
-                 /podium/config.yaml on an EFI system partition"
-                    .to_owned(),
-            )],
+            Ok(None) => Vec::new(),
             Err(problem) => vec![problem],
         };
-        Self { config: None, status: ConfigStatus { source: None, problems }, unsaved: None }
+    }
+
+    /// Takes a first config. Whether it stays is seen when there is STATE.
+    pub(crate) fn take(&mut self, written: Written, source: ConfigSource) {
+        self.status.source = Some(source);
+        self.status.problems.clear();
+        self.put(written);
     }
 
     /// The config.
     pub(crate) fn get(&self) -> Option<&MachineConfig> {
-        self.config.as_ref()
+        self.written.as_ref().map(|written| &written.config)
+    }
+
+    /// The same, as it was written.
+    pub(crate) fn text(&self) -> Option<&str> {
+        self.written.as_ref().map(|written| written.text.as_str())
     }
 
     /// Where it came from, and what is wrong with a newer one.
@@ -61,85 +106,115 @@ impl ActiveConfig {
         &self.status
     }
 
-    /// With STATE mounted: saves a new config there. Without any config the last good one comes into force; then this is
-    /// true.
-    pub(crate) fn save_or_restore(&mut self) -> bool {
-        if let Some(text) = self.unsaved.take() {
-            if let Err(error) = save(&text) {
+    /// Whether there is none at all, not even a wrong one.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.written.is_none() && self.status.problems.is_empty()
+    }
+
+    /// With STATE mounted: what was offered is kept there, or gives way to what is.
+    pub(crate) fn settle(&mut self, encrypted: bool) {
+        use ConfigSource::{Esp, FwCfg, NoCloud};
+        let may_replace = !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
+        let kept = self.kept.config();
+        if let Some(offered) = &self.written
+            && (kept.is_none() || (may_replace && !self.kept.was_offered(&offered.text)))
+        {
+            if let Err(error) = self.kept.keep_offered(&offered.text) {
                 warn(&format!("the config could not be kept on STATE: {error}"));
             }
-            return false;
+        } else if let Some(kept) = kept.filter(|kept| self.text() != Some(kept)) {
+            self.restore(kept, may_replace);
         }
-        if self.config.is_some() {
-            return false;
+        if let Some(digest) = self.kept.take_attempt().filter(|it| *it != self.status.digest) {
+            self.note_undone(&digest, "the machine has rebooted before it was confirmed");
         }
-        let Some(config) = last_good() else { return false };
-        warn("running with the last good config, from STATE");
-        self.config = Some(config);
-        self.status.source = Some(ConfigSource::LastGood);
-        true
     }
-}
 
-/// The newest config's text, and where it was found.
-fn find_text(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, String)>, Problem> {
-    match read(Path::new(FW_CFG)) {
-        Ok(text) => return Ok(Some((ConfigSource::FwCfg, text))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(unreadable("the hypervisor's config", &error)),
-    }
-    for device in esp::partitions(modules) {
-        let text = esp::with_mounted(&device, |folder| match read(&folder.join(ESP_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(Some),
-        });
-        match text {
-            Ok(Some(text)) => return Ok(Some((ConfigSource::Esp, text))),
-            Ok(None) => {}
+    fn restore(&mut self, kept: String, may_stay: bool) {
+        match Written::read(kept) {
+            Ok(kept) => {
+                if !self.status.problems.is_empty() {
+                    warn("running with the last good config, from STATE");
+                }
+                self.status.source = Some(ConfigSource::LastGood);
+                self.put(kept);
+            }
+            // A newer version has taken it.
             Err(error) => {
-                return Err(unreadable(&format!("{ESP_FILE} on {}", device.display()), &error));
+                warn(&format!("on STATE, {error}"));
+                self.status.problems.extend(error.problems);
+                self.written.take_if(|_| !may_stay);
             }
         }
     }
-    Ok(None)
-}
 
-fn unreadable(what: &str, error: &io::Error) -> Problem {
-    problem(format!("{what} cannot be read: {error}"))
-}
-
-/// Something that is wrong with the document as a whole.
-fn problem(reason: String) -> Problem {
-    Problem { field: String::new(), line: None, reason }
-}
-
-fn read(path: &Path) -> io::Result<String> {
-    use std::io::Read as _;
-    let mut text = String::new();
-    fs::File::open(path)?.take(BYTES_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
+    /// Another config will be in force soon, and for so long.
+    pub(crate) fn announce(&mut self, now: Duration, new: Written, limit: Duration) {
+        // Only for the next boot to say what became of it.
+        let _ = self.kept.note_attempt(&new.digest());
+        self.attempt = Some(Attempt::Announced { new, begins: now + NOTICE, limit });
+        (self.status.on_trial, self.status.undone) = (true, None);
     }
-    Ok(text)
-}
 
-/// Nothing is written when the text is there already.
-fn save(text: &str) -> io::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
-    if read(Path::new(LAST_GOOD)).is_ok_and(|saved| saved == text) {
-        return Ok(());
+    /// When to come back with [`ActiveConfig::tick`].
+    pub(crate) fn next_wake(&self) -> Option<Duration> {
+        match self.attempt.as_ref()? {
+            Attempt::Announced { begins: at, .. } | Attempt::InForce { ends: at, .. } => Some(*at),
+        }
     }
-    let partial = format!("{LAST_GOOD}.partial");
-    let mut file =
-        fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&partial, LAST_GOOD)?;
-    fs::File::open("/var/lib/podium/machine")?.sync_all()
+
+    /// True if another config is in force from now on.
+    pub(crate) fn tick(&mut self, now: Duration) -> bool {
+        if self.next_wake().is_none_or(|at| now < at) {
+            return false;
+        }
+        if let Some(Attempt::InForce { limit, .. }) = &self.attempt {
+            return self.undo(&format!("it was not confirmed within {} s", limit.as_secs()));
+        }
+        let Some(Attempt::Announced { new, limit, .. }) = self.attempt.take() else { return false };
+        self.attempt = self.put(new).map(|old| Attempt::InForce { old, ends: now + limit, limit });
+        true
+    }
+
+    /// Goes back from the config that is tried; false if none is.
+    pub(crate) fn undo(&mut self, why: &str) -> bool {
+        let tried = self.attempt.take_if(|it| matches!(it, Attempt::InForce { .. }));
+        let Some(Attempt::InForce { old, .. }) = tried else { return false };
+        self.kept.take_attempt();
+        self.note_undone(&self.status.digest.clone(), why);
+        self.status.on_trial = false;
+        self.put(old);
+        true
+    }
+
+    /// The config of this name stays, if it is in force. Saying so twice does no harm.
+    pub(crate) fn keep(&mut self, digest: &str) -> Result<(), String> {
+        let Some(written) = self.written.as_ref().filter(|_| self.status.digest == digest) else {
+            let undone = self.status.undone.clone();
+            return Err(undone.unwrap_or_else(|| format!("config {digest} is not in force")));
+        };
+        if matches!(self.attempt, Some(Attempt::InForce { .. })) {
+            let kept = self.kept.keep(&written.text);
+            kept.map_err(|error| format!("it cannot be kept on STATE: {error}"))?;
+            self.kept.take_attempt();
+            self.attempt = None;
+            (self.status.on_trial, self.status.source) = (false, Some(ConfigSource::LastGood));
+        }
+        Ok(())
+    }
+
+    fn note_undone(&mut self, digest: &str, why: &str) {
+        let undone = format!("config {digest} is undone: {why}");
+        warn(&undone);
+        self.status.undone = Some(undone);
+    }
+
+    /// Gives the one before.
+    fn put(&mut self, written: Written) -> Option<Written> {
+        self.status.digest = written.digest();
+        self.written.replace(written)
+    }
 }
 
-/// The last config that was good on this machine.
-fn last_good() -> Option<MachineConfig> {
-    config::decode(&read(Path::new(LAST_GOOD)).ok()?).ok()
-}
+#[cfg(test)]
+mod tests;

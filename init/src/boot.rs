@@ -31,6 +31,7 @@ impl Phase {
     }
 }
 
+const CONFIG: Phase = Phase::new("config", phases::find_config);
 const STATE: Phase = Phase::new("state", phases::mount_state);
 // As soon as there is STATE, and before the slots, which ask why a version does not run.
 const RECORDER: Phase = Phase::new("recorder", record::start);
@@ -38,6 +39,8 @@ const RECORDER: Phase = Phase::new("recorder", record::start);
 const SLOTS: Phase = Phase::new("slots", phases::settle_slots);
 // After STATE, which may hold the only usable config.
 const HOSTNAME: Phase = Phase::new("hostname", phases::set_hostname);
+// After the modules, whose parameters it may set.
+const TUNING: Phase = Phase::new("tuning", phases::tune);
 const NODE: Phase = Phase::new("node", phases::start_node);
 
 /// The whole boot, in order.
@@ -55,7 +58,7 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("loader", phases::start_module_child),
     // Disks, links and the hypervisor's config appear here.
     Phase::new("devices", phases::find_devices),
-    Phase::new("config", phases::find_config),
+    CONFIG,
     // As early as the config allows: a server answers while the disk is made ready.
     Phase::new("network", phases::start_network),
     STATE,
@@ -64,6 +67,7 @@ pub(crate) const PHASES: &[Phase] = &[
     HOSTNAME,
     // The node programs the data path first of all.
     Phase::new("modules", phases::finish_data_modules),
+    TUNING,
     // Before the node, which asks it first.
     Phase::new("socket", phases::open_control_socket),
     NODE,
@@ -77,8 +81,11 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("seal", phases::seal_root),
 ];
 
-/// What a disk makes possible that came late and may be the one with STATE.
-pub(crate) const LATE_DISK_PHASES: &[Phase] = &[STATE, RECORDER, SLOTS, HOSTNAME, NODE];
+/// What becomes possible by a drive that came late, a first config, or the key of STATE.
+pub(crate) const LATE_PHASES: &[Phase] = &[CONFIG, STATE, RECORDER, SLOTS, HOSTNAME, TUNING, NODE];
+
+/// What is left to do on a disk that was just installed to.
+pub(crate) const INSTALLED_PHASES: &[Phase] = &[STATE, RECORDER];
 
 /// A boot under way.
 #[derive(Debug)]
@@ -125,6 +132,8 @@ fn run(phase: &Phase, began: Duration, init: &mut Init) {
     let took = uptime().saturating_sub(began);
     let mark = if outcome == PhaseOutcome::Failed { "!! " } else { "" };
     say(&format!("{:<9}{:>5} ms  {mark}{detail}", phase.name, took.as_millis()));
+    // Of a phase that is run once more, the last outcome is the true one.
+    init.boot_trace.retain(|report| report.name != phase.name);
     init.boot_trace.push(PhaseReport { name: phase.name.to_owned(), began, took, outcome, detail });
 }
 

@@ -1,7 +1,6 @@
 //! PID 1's part in upgrades: finds the partition with the version that runs, settles what other boots have left, lets the node prove that
 //! the version serves, and has another one booted.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -66,7 +65,7 @@ impl Boots {
             Ok(None) => {
                 let version = self.running;
                 let from = firmware::loader_partition(modules);
-                if partitions.iter().any(|it| from.is_some() && partition_id(it) == from) {
+                if partitions.iter().any(|it| from.is_some() && scan::partition_id(it) == from) {
                     self.status.blessed = false;
                     let why = format!("a power cut has taken the name of {version}");
                     self.hopeless = Some(why.clone());
@@ -223,14 +222,6 @@ fn other(
         times => format!("tried {times} times"),
     });
     Some(OtherSlot { version, failed })
-}
-
-/// A partition's own id, as the kernel shows it.
-fn partition_id(device: &Path) -> Option<String> {
-    let name = device.file_name()?.to_str()?;
-    let text = fs::read_to_string(format!("/sys/class/block/{name}/uevent")).ok()?;
-    let id = text.lines().find_map(|line| line.strip_prefix("PARTUUID="))?;
-    Some(id.to_ascii_lowercase())
 }
 
 #[cfg(test)]

@@ -9,16 +9,21 @@
 //! whoever holds one need not check it again.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+pub use machine::{DriveMatch, Encryption, Install, Machine, Proxy, Storage, Taint};
 pub use manifests::Manifests;
+pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
 pub use podium_link::Cidr;
 
+pub mod change;
 mod check;
 pub mod document;
+mod machine;
 pub mod manifests;
+mod network;
 mod outline;
 
 #[cfg(test)]
@@ -29,7 +34,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
-pub const LEVEL: u32 = 2;
+pub const LEVEL: u32 = 3;
 /// An Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
 /// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
@@ -48,6 +53,10 @@ pub struct MachineConfig {
     pub registries: Vec<Registry>,
     /// How patient the machine is.
     pub timings: Timings,
+    /// If it boots blank machines on its network: what is special about them. [`document::for_newcomer`] makes their config.
+    pub netboot: Option<Machine>,
+    /// The lowest [`LEVEL`] whose programs read it.
+    pub level: u32,
 }
 
 /// The cluster's name, secrets and address ranges.
@@ -57,9 +66,11 @@ pub struct Cluster {
     pub name: String,
     /// The shared secret by which machines recognise each other.
     pub token: Token,
+    /// The secret of the machines that may vote. Where the voters have none, all machines may.
+    pub voter_token: Option<Token>,
     /// The administrator's public key: SubjectPublicKeyInfo in DER, ECDSA P-256, 91 bytes.
     pub admin_key: Vec<u8>,
-    /// How many machines must see each other before they form the cluster; at least 1.
+    /// How many machines must see each other before they form the cluster; 0 for one that only joins.
     pub expect: u32,
     /// Where other machines may be found, besides those that the local network shows.
     pub peers: Vec<SocketAddr>,
@@ -94,15 +105,6 @@ pub enum PodSecurity {
     Restricted,
 }
 
-impl MachineConfig {
-    /// The lowest [`LEVEL`] whose programs read it.
-    #[must_use]
-    pub fn level(&self) -> u32 {
-        let cluster = &self.cluster;
-        if cluster.pod_security.is_none() && cluster.issuer.is_none() { 1 } else { 2 }
-    }
-}
-
 /// How packets of pods reach other machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overlay {
@@ -130,38 +132,6 @@ impl fmt::Debug for Token {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Token({} bits)", self.0.len() * 8)
     }
-}
-
-/// What belongs to one machine only. All of it may be left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
-    /// A DNS label; without it the name comes from DHCP or from the first link's address.
-    pub hostname: Option<String>,
-    /// The disk that may hold STATE, as `/dev/vda`; without it only the rule for the only disk applies.
-    pub state_disk: Option<String>,
-    /// How the first Ethernet link gets its address.
-    pub network: Network,
-    /// Time servers (names or addresses), tried in order; empty means those that DHCP names.
-    pub time_servers: Vec<String>,
-}
-
-/// How the machine gets its address.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Network {
-    /// Ask a DHCPv4 server on every Ethernet link.
-    #[default]
-    Dhcp,
-    /// Use fixed addresses on one link.
-    Static {
-        /// The link's name; without it the first Ethernet link.
-        link: Option<String>,
-        /// The machine's addresses with their prefixes; at least one.
-        addresses: Vec<Cidr>,
-        /// The default router.
-        gateway: Option<IpAddr>,
-        /// DNS servers, in order.
-        nameservers: Vec<IpAddr>,
-    },
 }
 
 /// A registry host and the places to ask in its stead, in order.

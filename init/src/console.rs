@@ -4,11 +4,13 @@
 //! has the same lines, and from there the flight recorder ([`crate::record`]).
 
 use std::io::Write as _;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use podium_init::recorder::kmsg::Voice;
 
 static LOG: Voice = Voice::new("init");
+static LAST_WARNING: Mutex<Option<String>> = Mutex::new(None);
 
 /// Since the kernel started; goes on while the machine is suspended.
 pub(crate) fn uptime() -> Duration {
@@ -33,6 +35,13 @@ pub(crate) fn say(text: &str) {
 /// Prints one line that asks for attention.
 pub(crate) fn warn(text: &str) {
     say(&format!("!! {text}"));
+    let warning = format!("after {} s: {text}", uptime().as_secs());
+    *LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner) = Some(warning);
+}
+
+/// The last line that asked for attention, and when.
+pub(crate) fn last_warning() -> Option<String> {
+    LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
 /// An error and what caused it, in one line.

@@ -2,6 +2,7 @@
 
 pub(crate) mod firmware;
 pub(crate) mod power;
+pub(crate) mod tpm;
 pub(crate) mod uevent;
 pub(crate) mod watchdog;
 

@@ -25,17 +25,18 @@ pub(crate) fn partitions(modules: &mut ModuleLoader) -> Vec<PathBuf> {
     partitions
 }
 
-/// Mounts a partition read-only and gives its folder to `work`.
+/// Mounts a partition, or a medium, read-only and gives its folder to `work`.
 ///
 /// # Errors
 /// Those of mounting and unmounting, and those of `work`.
 pub(crate) fn with_mounted<T>(
     device: &Path,
+    file_system: &str,
     work: impl FnOnce(&Path) -> io::Result<T>,
 ) -> io::Result<T> {
     fs::create_dir_all(MOUNT_POINT)?;
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    mount(device, MOUNT_POINT, "vfat", flags, None)?;
+    mount(device, MOUNT_POINT, file_system, flags, None)?;
     let done = work(Path::new(MOUNT_POINT));
     unmount(MOUNT_POINT, UnmountFlags::DETACH)?;
     done

@@ -16,7 +16,7 @@ use crate::control_socket::{ControlSocket, Descriptor};
 use crate::devices::watchdog::Watchdog;
 use crate::init::Init;
 use crate::shutdown::{self, Shutdown};
-use crate::trial;
+use crate::{configure, page, trial};
 
 mod devices;
 mod network;
@@ -35,6 +35,7 @@ enum Ready {
     Signals,
     Uevents,
     PowerButton(usize),
+    Keyboard,
     Network,
     Modules,
     Control(Descriptor),
@@ -48,6 +49,7 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
                 Ready::Signals => signals::handle(&mut init, signals.as_ref()),
                 Ready::Uevents => devices::handle_uevents(&mut init),
                 Ready::PowerButton(index) => devices::handle_power_button(&mut init, index),
+                Ready::Keyboard => init.page.hear(),
                 Ready::Network => network::handle_reports(&mut init),
                 Ready::Modules => {
                     if init.modules.receive() {
@@ -68,14 +70,16 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
 
 /// Does what is due.
 fn tick(init: &mut Init) {
+    configure::tick(init);
     init.node.tick();
     if let Some(patience) = init.patience() {
         init.node.end_silence(uptime(), patience);
     }
-    init.network.tick(init.config.get());
+    init.network.tick();
     init.recorder.tick();
     init.step_trial(trial::Event::Tick);
     init.feed_watchdog();
+    page::show(init);
     init.step_shutdown(shutdown::Event::Tick);
 }
 
@@ -86,6 +90,8 @@ fn next_wake(init: &Init) -> Option<Duration> {
         init.patience().and_then(|patience| init.node.hangs_at(patience)),
         init.network.next_wake(),
         init.recorder.next_wake(),
+        init.config.next_wake(),
+        init.installer.next_wake(),
         init.boots.next_wake(),
         init.devices.watchdog.as_ref().map(Watchdog::next_wake),
         init.shutdown.as_ref().and_then(Shutdown::next_wake),
@@ -123,6 +129,7 @@ fn descriptors<'a>(init: &'a Init, signals: Option<&'a SignalFd>) -> Vec<(Ready,
     descriptors.extend(uevents.map(|uevents| (Ready::Uevents, uevents.as_fd())));
     let buttons = init.devices.power_buttons.iter().enumerate();
     descriptors.extend(buttons.map(|(index, button)| (Ready::PowerButton(index), button.as_fd())));
+    descriptors.extend(init.page.fd().map(|fd| (Ready::Keyboard, fd)));
     descriptors.extend(init.network.fd().map(|fd| (Ready::Network, fd)));
     descriptors.extend(init.modules.fd().map(|fd| (Ready::Modules, fd)));
     let control = init.control.iter().flat_map(ControlSocket::fds);

@@ -4,24 +4,27 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use podium_init::os_image::OsVersion;
-use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status};
+use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status, Wipe};
 
 use crate::active_config::ActiveConfig;
 use crate::boots::Boots;
-use crate::console::{say, uptime, warn};
+use crate::console::{chain, say, uptime, warn};
 use crate::control_socket::ControlSocket;
 use crate::devices::Devices;
 use crate::disk::state::StatePartition;
+use crate::disk::storage;
+use crate::install::Installer;
 use crate::modules::Modules;
 use crate::network::NetworkSupervisor;
 use crate::node::NodeSupervisor;
+use crate::page::Page;
 use crate::record::Recorder;
 use crate::release::Release;
 use crate::settings::Settings;
 use crate::shutdown::{self, Shutdown};
 use crate::trial::{self, Verdict};
 
-/// Pods of a version that is given up: their own grace would be longer, but the machine does not serve.
+/// Pods of a version that is given up, or of a machine that is reset: their own grace would be longer, but the machine does not serve.
 const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
 
 /// PID 1, part by part.
@@ -33,6 +36,7 @@ pub(crate) struct Init {
     pub(crate) devices: Devices,
     pub(crate) config: ActiveConfig,
     pub(crate) state: StatePartition,
+    pub(crate) installer: Installer,
     pub(crate) boots: Boots,
     /// How the boot before this one ended, in words.
     pub(crate) ended: Option<String>,
@@ -40,6 +44,7 @@ pub(crate) struct Init {
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
     pub(crate) recorder: Recorder,
+    pub(crate) page: Page,
     /// Once the boot has come so far.
     pub(crate) control: Option<ControlSocket>,
     /// Once somebody asked for it.
@@ -56,12 +61,14 @@ impl Init {
             devices: Devices::default(),
             config: ActiveConfig::default(),
             state: StatePartition::default(),
+            installer: Installer::default(),
             boots: Boots::default(),
             ended: None,
             settings: Settings::new(),
             network: NetworkSupervisor::new(),
             node: NodeSupervisor::new(),
             recorder: Recorder::new(),
+            page: Page::default(),
             control: None,
             shutdown: None,
         }
@@ -90,6 +97,32 @@ impl Init {
     /// How much slower than usual the machine is.
     pub(crate) fn factor(&self) -> u32 {
         self.config.get().map_or(1, |config| config.timings.factor)
+    }
+
+    /// Gives the kernel the modules, parameters and disks of the config, and says what failed.
+    pub(crate) fn tune(&mut self) -> Vec<String> {
+        let Some(machine) = self.config.get().map(|config| &config.machine) else {
+            return Vec::new();
+        };
+        let modules = machine.modules.iter().filter_map(|it| self.modules.loader.load(it).err());
+        let mut failed: Vec<String> = modules.map(|error| chain(&error)).collect();
+        failed.extend(self.settings.tuning.set(&machine.sysctls));
+        for disk in &machine.disks {
+            let mounted = storage::mount(disk);
+            failed.extend(mounted.err().map(|why| format!("machine.disks: {}: {why}", disk.name)));
+        }
+        failed
+    }
+
+    /// Reboots, with less on the disk.
+    pub(crate) fn reset(&mut self, wipe: Wipe) -> Result<(), String> {
+        if self.shutdown.is_some() {
+            return Err("the machine shuts down".to_owned());
+        }
+        self.shut_down(ShutdownKind::Reboot, "reset", GIVE_UP_GRACE);
+        let wipes = self.state.devices(wipe);
+        self.shutdown.iter_mut().for_each(|shutdown| shutdown.wipes.clone_from(&wipes));
+        Ok(())
     }
 
     /// Tells every program that subscribed.

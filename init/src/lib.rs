@@ -3,6 +3,9 @@
 //! - [`config`]: the machine config, one YAML document, decoded strictly.
 //! - [`protocol`]: the control socket by which `node` asks PID 1 for status, config, reboot and power-off.
 //! - [`authority`]: how somebody who holds a cluster's token learns the cluster's authority.
+//! - [`hardware`]: the machine's network cards, disks and processor, as the kernel shows them.
+//! - [`maintenance`]: what is said to a machine that has no config, or cannot open its disk.
+//! - [`sealing`]: what the keys of an encrypted STATE are made of.
 //! - [`log_filter`]: how the kernel's command line says what `node` logs.
 //! - [`os_image`]: what an image of the operating system says of itself, before it runs.
 //! - [`slots`]: the versions on a machine's EFI system partition, and how they are written so that one always boots.
@@ -12,9 +15,12 @@
 
 pub mod authority;
 pub mod config;
+pub mod hardware;
 pub mod log_filter;
+pub mod maintenance;
 pub mod os_image;
 pub mod protocol;
 pub mod recorder;
 pub mod recovery;
+pub mod sealing;
 pub mod slots;

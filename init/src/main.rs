@@ -1,13 +1,15 @@
-//! PID 1 of a Podium machine, and its three children.
+//! PID 1 of a Podium machine, and its children.
 //!
-//! One program, four roles. Started by the kernel as process 1 it boots, and then serves events until the machine shuts
+//! One program, five roles. Started by the kernel as process 1 it boots, and then serves events until the machine shuts
 //! down. Started as `init net` it configures the network ([`network::child`]), as `init modules` it loads kernel modules
-//! ([`modules::child`]), and as `init record` it writes down what is said ([`record`]).
+//! ([`modules::child`]), as `init record` it writes down what is said ([`record`]), and as `init install` it puts Podium on a disk
+//! ([`install::child`]).
 //!
 //! Process 1, from the top down; nothing uses what stands above it:
 //!
 //! ```text
 //!  event_loop      waits, and has each event handled: signals, devices, the network child's reports, requests
+//!  configure       a first config, or another one on trial
 //!  boot            the list of phases, and what each does
 //!  init            everything that PID 1 holds: one field for each part
 //!  ─ parts ─
@@ -17,6 +19,7 @@
 //!  boots · trial   versions, and whether this one stays
 //!  node · network  the two children that are kept running, by a supervisor each
 //!  record          the flight recorder: a third one    alarm      what guards the boot until a watchdog does
+//!  install         from a medium to a disk             page       the machine at a glance, on screen and serial line
 //!  control_socket  connections of other programs       shutdown   what comes when the machine shuts down
 //! ```
 //!
@@ -28,6 +31,7 @@ mod active_config;
 mod alarm;
 mod boot;
 mod boots;
+mod configure;
 mod console;
 mod control_socket;
 mod devices;
@@ -35,10 +39,12 @@ mod disk;
 mod esp;
 mod event_loop;
 mod init;
+mod install;
 mod modules;
 mod mounts;
 mod network;
 mod node;
+mod page;
 mod record;
 mod release;
 mod settings;
@@ -58,6 +64,7 @@ fn main() -> ExitCode {
         Some("net") => network::child::run(),
         Some("modules") => modules::child::run(),
         Some("record") => record::run(),
+        Some("install") => install::child::run(),
         Some(_) | None if std::process::id() == 1 => process_1(),
         Some(_) | None => {
             eprintln!("init is process 1 of a Podium machine; it is not started by hand");

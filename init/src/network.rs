@@ -10,15 +10,18 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use podium_init::config::{Cidr, MachineConfig, Network};
+use podium_init::config::{Cidr, LinkKind, MachineConfig, Network};
 use podium_init::protocol::NetworkStatus;
 use podium_init::protocol::frame::{self, Inbox};
 use serde::{Deserialize, Serialize};
 
+use crate::console::{chain, warn};
+use crate::modules::ModuleLoader;
 use crate::supervisor::{Event, Supervisor};
 
 pub(crate) mod child;
 mod links;
+mod stack;
 mod time;
 
 /// What the child is to do; told once, at its start.
@@ -34,6 +37,8 @@ pub(crate) struct NetworkConfig {
     pub(crate) seed: u64,
     /// The cluster's own networks: what a DHCP server says of them is not followed.
     pub(crate) cluster: Vec<Cidr>,
+    /// Whether the links have what another config said. A child that only follows one that died takes nothing away.
+    pub(crate) is_another: bool,
 }
 
 impl NetworkConfig {
@@ -41,16 +46,23 @@ impl NetworkConfig {
     fn of(config: Option<&MachineConfig>) -> Self {
         let machine = config.map(|config| config.machine.clone()).unwrap_or_default();
         let cluster = config.map(|it| vec![it.cluster.pod_cidr, it.cluster.service_cidr]);
-        let mut seed = [0u8; 8];
-        let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::NONBLOCK);
         Self {
             network: machine.network,
             hostname: machine.hostname,
             time_servers: machine.time_servers,
-            seed: u64::from_le_bytes(seed),
             cluster: cluster.unwrap_or_default(),
+            ..Self::default()
         }
     }
+}
+
+/// The kernel's modules that these links are made by.
+pub(crate) fn modules_for(network: &Network) -> impl Iterator<Item = &'static str> {
+    network.links.iter().filter_map(|link| match link.kind {
+        LinkKind::Port(_) => None,
+        LinkKind::Bond { .. } => Some("bonding"),
+        LinkKind::Vlan { .. } => Some("8021q"),
+    })
 }
 
 /// What the child reports.
@@ -76,45 +88,65 @@ pub(crate) enum Report {
     Warning(String),
 }
 
-/// Keeps the child running; each time it starts with the machine config of that moment.
+/// Keeps the child running.
 #[derive(Debug)]
 pub(crate) struct NetworkSupervisor {
     /// What was reported last.
     pub(crate) status: NetworkStatus,
     supervisor: Supervisor,
     child: Option<NetworkChild>,
+    /// What it is to do; nothing before it is wanted.
+    wanted: Option<NetworkConfig>,
+    /// See [`NetworkConfig::is_another`].
+    is_another: bool,
 }
 
 impl NetworkSupervisor {
     /// A child that is not wanted yet.
     pub(crate) fn new() -> Self {
-        Self { status: NetworkStatus::default(), supervisor: Supervisor::new(), child: None }
+        Self {
+            status: NetworkStatus::default(),
+            supervisor: Supervisor::new(),
+            child: None,
+            wanted: None,
+            is_another: false,
+        }
     }
 
-    /// Starts the child.
-    pub(crate) fn start(&mut self, config: Option<&MachineConfig>) {
-        self.step(Event::Start, config);
-    }
-
-    /// Lets the child end, so that another one starts with the config of then: it has no memory worth keeping.
-    pub(crate) fn restart(&mut self) {
-        self.child = None;
+    /// Starts the child, or another one if this config says something else: it has no memory worth keeping.
+    pub(crate) fn follow(&mut self, config: Option<&MachineConfig>, modules: &mut ModuleLoader) {
+        let wanted = NetworkConfig::of(config);
+        for failed in modules_for(&wanted.network).filter_map(|name| modules.load(name).err()) {
+            warn(&chain(&failed));
+        }
+        match self.wanted.replace(wanted.clone()) {
+            None => self.step(Event::Start),
+            Some(before) if before == wanted => {}
+            Some(before) => {
+                if before.network.links != wanted.network.links {
+                    (self.status, self.is_another) = (NetworkStatus::default(), true);
+                }
+                // It ends because it is told to: the next one need not wait.
+                self.step(Event::Serving);
+                self.child = None;
+            }
+        }
     }
 
     /// Does not start the child again once it has ended.
     pub(crate) fn stop(&mut self) {
-        self.step(Event::Stop, None);
+        self.step(Event::Stop);
     }
 
     /// Its process is gone.
     pub(crate) fn exited(&mut self, pid: u32) {
         self.child = None;
-        self.step(Event::Exited(pid), None);
+        self.step(Event::Exited(pid));
     }
 
     /// Starts the child again if that is due.
-    pub(crate) fn tick(&mut self, config: Option<&MachineConfig>) {
-        self.step(Event::Tick, config);
+    pub(crate) fn tick(&mut self) {
+        self.step(Event::Tick);
     }
 
     /// What the child has reported since the last call.
@@ -143,10 +175,16 @@ impl NetworkSupervisor {
         self.child.as_ref().map(|child| child.reports.as_fd())
     }
 
-    fn step(&mut self, event: Event, config: Option<&MachineConfig>) {
+    fn step(&mut self, event: Event) {
         self.supervisor.drive(event, "the network child", || {
-            let (child, pid) = NetworkChild::spawn(&NetworkConfig::of(config))?;
-            self.child = Some(child);
+            let mut seed = [0u8; 8];
+            let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::NONBLOCK);
+            let (child, pid) = NetworkChild::spawn(&NetworkConfig {
+                seed: u64::from_le_bytes(seed),
+                is_another: self.is_another,
+                ..self.wanted.clone().unwrap_or_default()
+            })?;
+            (self.child, self.is_another) = (Some(child), false);
             Ok(pid)
         });
     }

@@ -5,6 +5,7 @@ use std::io;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use podium_init::config::Proxy;
 use podium_init::log_filter;
 use podium_init::protocol::{Health, NodeReport, NodeStatus};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
@@ -17,6 +18,15 @@ const OOM_SCORE: &str = "-997";
 /// How many files and connections the node may have open; the kernel's 1,024 are used up by as many clients. Pods get the same.
 const DESCRIPTORS: u64 = 65_536;
 
+/// What the program is started as.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// A node of a cluster, and its way to registries.
+    Node(Option<Proxy>),
+    /// What waits for a config, or for the key of STATE.
+    Maintenance,
+}
+
 /// Keeps the node running.
 #[derive(Debug)]
 pub(crate) struct NodeSupervisor {
@@ -25,18 +35,55 @@ pub(crate) struct NodeSupervisor {
     report: Option<NodeReport>,
     /// When it last said how it is, if it does. From then on it has to.
     heard: Option<Duration>,
+    role: Role,
+    /// Whether its process is meant to end, for another.
+    is_replaced: bool,
 }
 
 impl NodeSupervisor {
     /// A node that is not wanted yet.
     pub(crate) fn new() -> Self {
-        Self { supervisor: Supervisor::new(), last_exit: None, report: None, heard: None }
+        Self {
+            supervisor: Supervisor::new(),
+            last_exit: None,
+            report: None,
+            heard: None,
+            role: Role::Maintenance,
+            is_replaced: false,
+        }
     }
 
-    /// Starts the node. Its process is the answer, if there is one; otherwise it will be tried again.
-    pub(crate) fn start(&mut self) -> Option<u32> {
+    /// Starts the node, in place of one that runs as something else. Its process is the answer, if there is one; otherwise it will
+    /// be tried again.
+    pub(crate) fn start(&mut self, role: Role) -> Option<u32> {
+        if role != self.role {
+            self.replace(role);
+        }
         self.step(Event::Start);
         self.pid()
+    }
+
+    /// Ends the process, so that another begins with what is true then. Pods do not notice.
+    pub(crate) fn replace(&mut self, role: Role) {
+        self.role = role;
+        // The next one need not wait.
+        self.step(Event::Serving);
+        self.is_replaced = self.kill();
+    }
+
+    fn kill(&self) -> bool {
+        let pid = self.pid().and_then(|pid| Pid::from_raw(pid.cast_signed()));
+        pid.is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
+    }
+
+    /// Whether its end was wanted.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.is_replaced
+    }
+
+    /// What the cluster calls the machine, if the node has said so.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.report.as_ref().map(|report| report.name.as_str())
     }
 
     /// Does not start the node again once it has ended. Ending is its own business.
@@ -48,7 +95,7 @@ impl NodeSupervisor {
     pub(crate) fn exited(&mut self, pid: u32, how: String) {
         self.last_exit = Some(how);
         self.report = None;
-        self.heard = None;
+        (self.heard, self.is_replaced) = (None, false);
         self.step(Event::Exited(pid));
     }
 
@@ -76,10 +123,8 @@ impl NodeSupervisor {
     /// Kills a node that has been silent for so long: it hangs. Its pods do not notice, and it is started again.
     pub(crate) fn end_silence(&mut self, now: Duration, patience: Duration) {
         let is_silent = self.hangs_at(patience).is_some_and(|at| now >= at);
-        let pid = self.pid().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-        if let (true, Some(pid)) = (is_silent, pid) {
+        if is_silent && self.kill() {
             warn(&format!("the node has said nothing for {} s and is ended", patience.as_secs()));
-            let _ = kill_process(pid, Signal::KILL);
             self.heard = None;
         }
     }
@@ -109,12 +154,12 @@ impl NodeSupervisor {
     }
 
     fn step(&mut self, event: Event) {
-        self.supervisor.drive(event, "the node", spawn);
+        self.supervisor.drive(event, "the node", || spawn(&self.role));
     }
 }
 
 /// The node's output goes to the console; its log is its own business.
-fn spawn() -> io::Result<u32> {
+fn spawn(role: &Role) -> io::Result<u32> {
     let mut command = Command::new("/node");
     command
         .env_clear()
@@ -122,6 +167,19 @@ fn spawn() -> io::Result<u32> {
         .env("TMPDIR", "/var/tmp")
         .env("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt")
         .stdin(Stdio::null());
+    match role {
+        Role::Maintenance => {
+            command.arg("maintenance");
+        }
+        Role::Node(Some(Proxy { url, except })) => {
+            command.envs([
+                ("HTTPS_PROXY", url),
+                ("HTTP_PROXY", url),
+                ("NO_PROXY", &except.join(",")),
+            ]);
+        }
+        Role::Node(None) => {}
+    }
     let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
     if let Some(filter) = log_filter::from_command_line(&command_line) {
         command.env(log_filter::ENVIRONMENT_VARIABLE, filter);

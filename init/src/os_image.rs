@@ -210,7 +210,8 @@ pub fn signed_line(sha256: &[u8; 32]) -> String {
     format!("podium os image sha256:{}", hex(sha256))
 }
 
-fn hex(bytes: &[u8]) -> String {
+/// Bytes as pairs of digits.
+pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

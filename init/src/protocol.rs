@@ -60,6 +60,50 @@ pub enum Request {
         /// How long pods may take.
         grace: Duration,
     },
+    /// Answered by [`Reply::Text`]: the config in force, as it was written.
+    GetConfigText,
+    /// Run with this config. A machine that has one tries it for `limit`, and goes back unless [`Request::KeepConfig`] comes; one
+    /// that has none takes it for good. Answered by [`Reply::Plan`] before anything happens.
+    Configure {
+        /// YAML.
+        text: String,
+        /// From when it is in force.
+        limit: Duration,
+        /// Only say what would happen.
+        dry_run: bool,
+    },
+    /// The config that is tried stays.
+    KeepConfig {
+        /// Which is meant.
+        digest: String,
+    },
+    /// Open STATE; see [`crate::sealing`].
+    Unlock {
+        /// The disk's.
+        secret: [u8; 32],
+        /// Only say whether it is that.
+        dry_run: bool,
+    },
+    /// Stop the pods, wipe the disk, and reboot.
+    Reset(Wipe),
+}
+
+/// What a machine forgets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wipe {
+    /// Who it is, its config, and all that pods have written.
+    State,
+    /// That, and Podium: the disk is blank afterwards.
+    All,
+}
+
+/// What a machine does with a config.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// What the config is called.
+    pub digest: String,
+    /// The fields that differ; or, of a first config, a sentence. Empty if nothing is done.
+    pub changes: Vec<String>,
 }
 
 /// PID 1's answer to one request.
@@ -76,6 +120,10 @@ pub enum Reply {
         /// Why.
         reason: String,
     },
+    /// To [`Request::GetConfigText`].
+    Text(String),
+    /// To [`Request::Configure`].
+    Plan(Plan),
 }
 
 /// What PID 1 tells its subscribers, unasked.
@@ -96,6 +144,8 @@ pub enum Event {
     ClockSet(ClockStatus),
     /// The slots, or what is known of them, changed. Sent once after [`Request::Subscribe`] as well.
     Slots(SlotsStatus),
+    /// Whether the config is on trial has changed. Sent once after [`Request::Subscribe`] as well.
+    Config(ConfigStatus),
 }
 
 /// What follows when a machine has shut down.
@@ -118,6 +168,10 @@ pub struct NodeReport {
     pub message: String,
     /// Whether the node does all that it is there for.
     pub health: Health,
+    /// `voter` or `worker`, once it is known; `maintenance` before there is a node.
+    pub role: String,
+    /// The voters that are not Ready.
+    pub missing: Vec<String>,
 }
 
 /// How a node is, for the decision whether its version stays.
@@ -222,6 +276,12 @@ pub struct ConfigStatus {
     pub source: Option<ConfigSource>,
     /// What is wrong with the newest config, if that is not the one in force.
     pub problems: Vec<Problem>,
+    /// What the one in force is called: the beginning of its text's SHA-256.
+    pub digest: String,
+    /// Whether it will be undone unless it is confirmed.
+    pub on_trial: bool,
+    /// Why the last one that was tried is not in force.
+    pub undone: Option<String>,
 }
 
 /// Where a machine config can come from.
@@ -231,8 +291,27 @@ pub enum ConfigSource {
     FwCfg,
     /// `/podium/config.yaml` on the EFI system partition.
     Esp,
-    /// The copy on STATE of the last config that was good.
+    /// The one that STATE keeps: the last that was good, or that was applied.
     LastGood,
+    /// `user-data` on a disk that is called `cidata`.
+    NoCloud,
+    /// `config.yaml` on the installation medium.
+    Medium,
+    /// From the network: a URL, a cloud's metadata service, or somebody who found the machine waiting.
+    Maintenance,
+}
+
+impl std::fmt::Display for ConfigSource {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(match self {
+            Self::FwCfg => "the hypervisor",
+            Self::Esp => "the EFI system partition",
+            Self::LastGood => "STATE",
+            Self::NoCloud => "a NoCloud disk",
+            Self::Medium => "the installation medium",
+            Self::Maintenance => "the network",
+        })
+    }
 }
 
 /// The partition STATE.
@@ -249,6 +328,15 @@ pub enum StateStatus {
         size_bytes: u64,
         /// Whether this boot made the file system.
         made: bool,
+        /// Whether it is encrypted.
+        encrypted: bool,
+    },
+    /// It is encrypted, and waits for the administrator.
+    Locked {
+        /// Why the TPM has not opened it.
+        reason: String,
+        /// What its secret is made from.
+        challenge: [u8; 32],
     },
     /// There is none: the node is not started, because nothing it says could be kept.
     Refused {

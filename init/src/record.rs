@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, SystemTime};
 
-use podium_init::protocol::StateStatus;
 use podium_init::recorder::kmsg::Reader;
 use podium_init::recorder::{self, About, BOOTS, Boot, FOLDER, Writer};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -71,8 +70,11 @@ impl Recorder {
 
 /// The phase of the boot: takes what is known of the boot before this one, and starts the child.
 pub(crate) fn start(init: &mut Init) -> Result<String, String> {
-    if !matches!(init.state.status(), StateStatus::Mounted { .. }) {
+    if !init.state.is_mounted() {
         return Err("without STATE nothing that is said can be kept".to_owned());
+    }
+    if init.recorder.pid().is_some() {
+        return Ok("goes on".to_owned());
     }
     let root = Path::new(FOLDER);
     let was_reset = init.devices.watchdog.as_ref().is_some_and(|watchdog| watchdog.has_reset);

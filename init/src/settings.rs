@@ -5,10 +5,10 @@
 pub(crate) mod clock;
 pub(crate) mod sysctl;
 
-use std::fs;
 use std::io;
 use std::time::Duration;
 
+use podium_init::hardware;
 use podium_init::protocol::ClockStatus;
 
 /// The settings that change while the machine runs, as they are now.
@@ -18,6 +18,8 @@ pub(crate) struct Settings {
     pub(crate) clock: ClockStatus,
     /// When a time server's answer last moved it, by the monotonic clock.
     pub(crate) clock_set_at: Duration,
+    /// The kernel parameters of the config.
+    pub(crate) tuning: sysctl::Tuning,
 }
 
 impl Settings {
@@ -27,6 +29,7 @@ impl Settings {
             hostname: "podium".to_owned(),
             clock: ClockStatus::default(),
             clock_set_at: Duration::ZERO,
+            tuning: sysctl::Tuning::default(),
         }
     }
 
@@ -40,22 +43,7 @@ impl Settings {
 
 /// From the hardware address of the first Ethernet link: the same at every boot, and different for each machine.
 pub(crate) fn default_hostname() -> String {
-    let mut links: Vec<(String, String)> = fs::read_dir("/sys/class/net")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|entry| entry.path().join("device").exists())
-        .filter_map(|entry| {
-            let address = fs::read_to_string(entry.path().join("address")).ok()?;
-            Some((
-                entry.file_name().to_string_lossy().into_owned(),
-                address.trim().replace(':', ""),
-            ))
-        })
-        .collect();
-    links.sort();
-    links
-        .into_iter()
-        .next()
-        .map_or_else(|| "podium".to_owned(), |(_, address)| format!("podium-{address}"))
+    let first = hardware::ports().into_iter().next();
+    first
+        .map_or_else(|| "podium".to_owned(), |port| format!("podium-{}", port.mac.replace(':', "")))
 }

@@ -8,7 +8,7 @@
 //! ask. Then the flight recorder is told why, file systems are unmounted, buffers written, and the machine reboots or powers off.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -19,6 +19,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 use rustix::system::{RebootCommand, reboot};
 
 use crate::console::{say, warn};
+use crate::disk::table;
 
 /// For processes that are nobody's pod any more, to write what they hold.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,13 +63,20 @@ pub(crate) struct Shutdown {
     pub(crate) kind: ShutdownKind,
     /// Who or what wanted it.
     reason: String,
+    /// What is made blank at the end, in order.
+    pub(crate) wipes: Vec<PathBuf>,
     stage: Stage,
 }
 
 impl Shutdown {
     /// Begins with draining, for at most `grace`.
     pub(crate) fn begin(now: Duration, kind: ShutdownKind, reason: &str, grace: Duration) -> Self {
-        Self { kind, reason: reason.to_owned(), stage: Stage::Draining { until: now + grace } }
+        Self {
+            kind,
+            reason: reason.to_owned(),
+            wipes: Vec::new(),
+            stage: Stage::Draining { until: now + grace },
+        }
     }
 
     /// How this boot ends, for the next one.
@@ -127,6 +135,12 @@ pub(crate) fn finish(shutdown: &Shutdown) {
     note(&shutdown.end());
     unmount_all();
     rustix::fs::sync();
+    for device in &shutdown.wipes {
+        match table::blank(device) {
+            Ok(()) => say(&format!("{} is blank", device.display())),
+            Err(error) => warn(&format!("{} is not wiped: {error}", device.display())),
+        }
+    }
     let command = match shutdown.kind {
         ShutdownKind::Reboot => {
             say("rebooting");

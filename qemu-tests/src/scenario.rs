@@ -16,11 +16,13 @@ use crate::layout::Layout;
 use crate::tools::Tool;
 use crate::{Cluster, ClusterOptions};
 
+mod administrator;
 mod frozen;
 mod harm;
 mod machines;
 mod voters;
 
+pub use administrator::{podium, refused};
 pub use frozen::frozen;
 
 /// How long a machine may take to become Ready on a busy host.

@@ -68,7 +68,15 @@ impl Original {
     /// # Errors
     /// The image is damaged.
     pub fn derive(&self, change: Change) -> anyhow::Result<Vec<u8>> {
-        derive::derive(&self.uki, &self.stub, &Change { version: self.next(), ..change })
+        self.derive_as(&Change { version: self.next(), ..change })
+    }
+
+    /// The version that the change names.
+    ///
+    /// # Errors
+    /// The image is damaged.
+    pub fn derive_as(&self, change: &Change) -> anyhow::Result<Vec<u8>> {
+        derive::derive(&self.uki, &self.stub, change)
     }
 }
 
@@ -133,7 +141,7 @@ impl Next {
     pub fn second_after(image: &OsImage) -> anyhow::Result<Self> {
         let original = Original::read(image)?;
         let change = Change { version: original.later(2), ..Change::default() };
-        Ok(Self::of(change.version, derive::derive(&original.uki, &original.stub, &change)?))
+        Ok(Self::of(change.version, original.derive_as(&change)?))
     }
 
     fn of(version: OsVersion, image: Vec<u8>) -> Self {

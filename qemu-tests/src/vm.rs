@@ -1,5 +1,6 @@
 //! One virtual machine.
 
+mod board;
 mod eraser;
 
 use std::ffi::OsString;
@@ -23,9 +24,10 @@ use crate::write_log::WriteLog;
 
 mod memory;
 
+pub use board::{Board, Bus, Netboot};
+
 const QEMU: &str = "qemu-system-x86_64";
-/// Debian's OVMF, the 4 MiB build.
-const OVMF_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
+/// Those of a firmware that has never run.
 const OVMF_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
 /// What a machine's firmware remembers, in the machine's folder.
 pub const UEFI_VARIABLES: &str = "uefi-variables.fd";
@@ -73,6 +75,8 @@ pub struct VmOptions {
 /// A machine: its disk outlives its process.
 #[derive(Debug)]
 pub struct Vm {
+    /// What is plugged into it when it is switched on next.
+    pub board: Board,
     options: VmOptions,
     image: OsImage,
     folder: PathBuf,
@@ -87,6 +91,7 @@ struct Running {
     process: Child,
     qmp: Qmp,
     paused: bool,
+    _tpm: Option<Child>,
 }
 
 impl Vm {
@@ -103,6 +108,7 @@ impl Vm {
     ) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         let mut vm = Self {
+            board: Board::default(),
             options,
             image,
             folder,
@@ -185,6 +191,29 @@ impl Vm {
         Ok(())
     }
 
+    /// More words for the kernel, when it is next booted directly.
+    pub fn add_to_command_line(&mut self, words: &str) {
+        self.options.extra_command_line += &format!(" {words}");
+    }
+
+    /// Gives it a disk of zeroes, whatever it boots by.
+    ///
+    /// # Errors
+    /// As of [`Vm::blank_disk`].
+    pub fn empty_disk(&mut self) -> anyhow::Result<()> {
+        self.blank_disk()?;
+        Ok(std::fs::File::create(self.disk())?.set_len(self.options.disk_mebibytes << 20)?)
+    }
+
+    /// Writes what its screen shows, as PNG.
+    ///
+    /// # Errors
+    /// It is off, or has no screen.
+    pub fn photograph(&mut self, file: &Path) -> anyhow::Result<()> {
+        let running = self.running.as_mut().context("the machine is off")?;
+        running.qmp.command("screendump", json!({"filename": file, "format": "png"})).map(drop)
+    }
+
     /// Flips a bit of every place on the disk where `marker` stands, as a bad sector would, and tells how many there were.
     /// The machine must be off.
     ///
@@ -226,9 +255,10 @@ impl Vm {
         // A socket that a killed QEMU left would be taken for a live one.
         let _ = std::fs::remove_file(self.socket("qmp"));
         let _ = std::fs::remove_file(self.socket("guest"));
+        let _tpm = self.board.start_tpm(&self.socket("tpm"))?;
         let mut process = Child::spawn(command)?;
         match Qmp::connect(&self.socket("qmp")) {
-            Ok(qmp) => self.running = Some(Running { process, qmp, paused: false }),
+            Ok(qmp) => self.running = Some(Running { process, qmp, paused: false, _tpm }),
             Err(error) => {
                 process.kill()?;
                 return Err(self.explained(error));
@@ -417,7 +447,7 @@ impl Vm {
     }
 
     fn arguments(&self) -> Vec<OsString> {
-        let options = &self.options;
+        let (options, board) = (&self.options, &self.board);
         let mut all: Vec<OsString> = Vec::new();
         let mut add = |name: &str, value: String| all.extend([name.into(), value.into()]);
         // Probing the ports of an AHCI controller that nothing hangs on takes an emulated machine most of a second.
@@ -450,7 +480,9 @@ impl Vm {
             ),
         );
         let mac = MacAddress::of_vm(options.index);
-        add("-device", format!("virtio-net-pci,netdev=net0,mac={mac}"));
+        // The card's own ROM is iPXE, and not what a server's firmware is like.
+        let own_driver = if board.netboot.is_some() { ",romfile=" } else { "" };
+        add("-device", format!("{},netdev=net0,mac={mac}{own_driver}", board.card));
         let own = self.disk();
         for (index, disk) in std::iter::once(&own).chain(&options.extra_disks).enumerate() {
             let logged = options.volatile_cache && index == 0;
@@ -462,9 +494,17 @@ impl Vm {
             add("-drive", format!("if=none,id=disk{index},{drive}"));
             // QEMU 7.2 spoils the log when it writes zeroes.
             let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
-            add("-device", format!("virtio-blk-pci,drive=disk{index}{features}"));
+            let bus = if index == 0 { board.bus } else { Bus::Virtio };
+            for device in bus.devices(&format!("disk{index}"), false) {
+                add("-device", format!("{device}{features}"));
+            }
         }
-        add("-fw_cfg", format!("name=opt/podium/config,file={}", options.config.display()));
+        for (name, value) in board.arguments(&self.socket("tpm")) {
+            add(name, value);
+        }
+        if board.offers_config {
+            add("-fw_cfg", format!("name=opt/podium/config,file={}", options.config.display()));
+        }
         if let Some(clock) = self.hardware_clock() {
             add("-rtc", format!("base={clock}"));
         }
@@ -480,7 +520,10 @@ impl Vm {
             }
             Firmware::Uefi => {
                 let variables = self.folder.join(UEFI_VARIABLES);
-                add("-drive", format!("if=pflash,format=raw,unit=0,readonly=on,file={OVMF_CODE}"));
+                add(
+                    "-drive",
+                    format!("if=pflash,format=raw,unit=0,readonly=on,file={}", board.firmware()),
+                );
                 add("-drive", format!("if=pflash,format=raw,unit=1,file={}", variables.display()));
             }
         }

@@ -143,7 +143,7 @@ fn a_disk_in_a_pods_folder_outlives_the_pod() -> anyhow::Result<()> {
         extra_disks: vec![disk],
         // With more than one disk, it has to be told which may become STATE.
         adjust: |config| {
-            let state = State { disk: "/dev/vda".to_owned() };
+            let state = State { disk: Some("/dev/vda".to_owned()), encryption: None };
             config.machine = Some(Machine { state: Some(state), ..Machine::default() });
         },
         ..blank("vm-mounts")?

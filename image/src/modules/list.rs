@@ -23,6 +23,10 @@ pub enum When {
     SoftGuard,
     /// When variables of the firmware are to be read or written.
     Variables,
+    /// When a CD, or what is like one, is to be mounted.
+    Medium,
+    /// When STATE is encrypted.
+    Encryption,
 }
 
 impl When {
@@ -37,26 +41,28 @@ impl When {
             Self::Guard => "guard",
             Self::SoftGuard => "softguard",
             Self::Variables => "variables",
+            Self::Medium => "medium",
+            Self::Encryption => "encryption",
         }
     }
 }
 
 /// A module, when it is loaded, and why it is here.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct Wanted<'a> {
     /// The kernel's name for it.
-    pub name: &'static str,
+    pub name: &'a str,
     /// When it is loaded.
     pub when: When,
     /// Why.
     pub reason: &'static str,
 }
 
-const fn wanted(name: &'static str, when: When, reason: &'static str) -> Wanted {
+pub(super) const fn wanted<'a>(name: &'a str, when: When, reason: &'static str) -> Wanted<'a> {
     Wanted { name, when, reason }
 }
 
-/// The whole list.
+/// What every image has.
 pub const WANTED: &[Wanted] = &[
     // What resets a machine that hangs, and then what keeps its last words: firmware may hang, too.
     wanted("i6300esb", When::Guard, "watchdog of QEMU"),
@@ -93,6 +99,7 @@ pub const WANTED: &[Wanted] = &[
     // Disks in general; NVMe is built in.
     wanted("ahci", When::Hardware, "SATA disks"),
     wanted("sd_mod", When::Hardware, "SCSI and SATA disks"),
+    wanted("sr_mod", When::Hardware, "CDs: the installation medium, and NoCloud"),
     // The power button, which is also how a hypervisor asks for power-off.
     wanted("button", When::Hardware, "the ACPI power button"),
     wanted(
@@ -131,6 +138,7 @@ pub const WANTED: &[Wanted] = &[
     ),
     // File systems and what they request.
     wanted("vfat", When::Esp, "requested by mount: the EFI system partition"),
+    wanted("isofs", When::Medium, "requested by mount: the installation medium, and NoCloud"),
     wanted("nls_cp437", When::Esp, "requested by vfat: short names"),
     wanted("nls_ascii", When::Esp, "requested by vfat: Debian's default character set"),
     wanted("nls_utf8", When::Esp, "requested by vfat: the kernel's default character set"),

@@ -2,20 +2,21 @@
 
 use std::path::Path;
 
-use podium_init::config::Network;
-use podium_init::protocol::{self, ClockSource, ConfigSource, StateStatus};
+use podium_init::protocol::{self, ClockSource, StateStatus};
 
-use crate::active_config::ActiveConfig;
 use crate::alarm;
 use crate::console::{chain, say, uptime, warn};
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
+use crate::devices::tpm::{Tpm, TpmError};
 use crate::devices::uevent::Uevents;
 use crate::devices::watchdog::Watchdog;
 use crate::disk::scan;
 use crate::init::Init;
 use crate::modules::ModuleList;
 use crate::mounts;
+use crate::node::Role;
+use crate::page::Page;
 use crate::release::Release;
 use crate::settings::{self, clock, sysctl};
 
@@ -92,6 +93,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     let mut failed = modules.load_list(ModuleList::Early);
     failed.extend(modules.load_for_devices());
     init.devices.power_buttons = PowerButton::find();
+    init.page = Page::open();
     let found = format!(
         "{} modules, {} disks, {} power buttons",
         modules.count(),
@@ -103,47 +105,45 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
 }
 
 pub(super) fn find_config(init: &mut Init) -> Outcome {
-    init.config = ActiveConfig::find(&mut init.modules.loader);
+    init.config.look_outside(&mut init.modules.loader);
     let status = init.config.status();
     match (init.config.get(), status.source) {
         (Some(config), Some(source)) => {
-            let from = match source {
-                ConfigSource::FwCfg => "the hypervisor",
-                ConfigSource::Esp => "the EFI system partition",
-                ConfigSource::LastGood => "STATE",
-            };
-            Ok(format!("cluster {}, from {from}", config.cluster.name))
+            Ok(format!("cluster {}, from {source}", config.cluster.name))
         }
-        (_, _) => {
-            Err(status.problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
-        }
+        _ if init.config.is_missing() => Ok("none is offered".to_owned()),
+        _ => Err(status.problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")),
     }
 }
 
 pub(super) fn start_network(init: &mut Init) -> Outcome {
-    init.network.start(init.config.get());
-    Ok(match init.config.get().map(|config| &config.machine.network) {
-        Some(Network::Static { .. }) => "fixed addresses".to_owned(),
-        Some(Network::Dhcp) | None => "asking for an address".to_owned(),
-    })
+    init.network.follow(init.config.get(), &mut init.modules.loader);
+    let mut links = init.config.get().into_iter().flat_map(|it| &it.machine.network.links);
+    let is_fixed = links.any(|link| !link.addressing.addresses.is_empty());
+    Ok(if is_fixed { "fixed addresses" } else { "asking for an address" }.to_owned())
 }
 
 pub(super) fn mount_state(init: &mut Init) -> Outcome {
-    let named = init.config.get().and_then(|config| config.machine.state_disk.as_deref());
-    match init.state.mount(named) {
-        StateStatus::Mounted { device, size_bytes, made } => {
-            let restored = init.config.save_or_restore();
-            // The network child runs already, without a config, and so asks for an address.
-            let config = init.config.get();
-            if restored && config.is_some_and(|it| it.machine.network != Network::Dhcp) {
-                init.network.restart();
+    init.state.mount(init.config.get().map(|config| &config.machine), &mut init.modules.loader);
+    let outcome = match init.state.status() {
+        StateStatus::Mounted { device, size_bytes, made, encrypted } => {
+            init.config.settle(*encrypted);
+            if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
+                warn("STATE was made without encryption, and stays so until the machine is reset");
             }
             let verb = if *made { "made on" } else { "found on" };
-            Ok(format!("{verb} {device}, {} MiB", size_bytes >> 20))
+            let how = if *encrypted { "encrypted, " } else { "" };
+            Ok(format!("{how}{verb} {device}, {} MiB", size_bytes >> 20))
         }
+        StateStatus::Locked { reason, .. } => Err(format!("locked: {reason}")),
+        // A blank machine has none, and nothing is wrong with it.
+        StateStatus::Refused { reason } if init.state.awaits_install() => Ok(reason.clone()),
         StateStatus::Refused { reason } => Err(reason.clone()),
         StateStatus::Pending => Err("undecided".to_owned()),
-    }
+    };
+    // It has begun with the config of before, or with none.
+    init.network.follow(init.config.get(), &mut init.modules.loader);
+    outcome
 }
 
 pub(super) fn settle_slots(init: &mut Init) -> Outcome {
@@ -173,16 +173,40 @@ pub(super) fn open_control_socket(init: &mut Init) -> Outcome {
     Ok(protocol::SOCKET.to_owned())
 }
 
-/// Starts the node, if it has what it needs.
+pub(super) fn tune(init: &mut Init) -> Outcome {
+    // Before that, a config may be anybody's.
+    if !init.state.is_mounted() {
+        return Ok("waits for STATE".to_owned());
+    }
+    let failed = init.tune();
+    if failed.is_empty() { Ok("as the config says".to_owned()) } else { Err(failed.join("; ")) }
+}
+
+/// Starts the node if it has what it needs, or else what may get that.
 pub(super) fn start_node(init: &mut Init) -> Outcome {
-    if !matches!(init.state.status(), StateStatus::Mounted { .. }) {
-        return Err("not started: without STATE nothing that it says could be kept".to_owned());
-    }
-    if init.config.get().is_none() {
-        return Err("not started: there is no usable config".to_owned());
-    }
-    match init.node.start() {
-        Some(pid) => Ok(format!("started as process {pid}")),
+    let is_locked = matches!(init.state.status(), StateStatus::Locked { .. });
+    let role = match init.config.get() {
+        _ if is_locked || init.config.is_missing() => Role::Maintenance,
+        None => return Err("not started: there is no usable config".to_owned()),
+        Some(_) if init.state.awaits_install() => {
+            init.installer.want(uptime());
+            return Ok("starts when Podium is installed".to_owned());
+        }
+        Some(_) if !init.state.is_mounted() => {
+            return Err("not started: without STATE nothing that it says could be kept".to_owned());
+        }
+        Some(config) => match Tpm::open().and_then(|mut tpm| tpm.close()) {
+            Ok(()) | Err(TpmError::Absent) => Role::Node(config.machine.proxy.clone()),
+            Err(error) => {
+                warn(&format!("privileged pods may ask the TPM for keys: {}", chain(&error)));
+                Role::Node(config.machine.proxy.clone())
+            }
+        },
+    };
+    let purpose = if role == Role::Maintenance { " for maintenance" } else { "" };
+    match init.node.start(role) {
+        Some(_) if init.node.is_replaced() => Ok("takes the place of maintenance".to_owned()),
+        Some(pid) => Ok(format!("started{purpose} as process {pid}")),
         None => Err("could not be started; it will be tried again".to_owned()),
     }
 }

@@ -9,10 +9,12 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use super::document::{self, Document};
 use super::outline::Outline;
 use super::{
-    API_VERSION, Cidr, Cluster, Credential, KIND, Machine, MachineConfig, Manifests, Mirror,
-    Network, Overlay, PEER_PORT, PodSecurity, Problem, Registry, TOKEN_MIN_BYTES, Timings, Token,
-    UPGRADE_KEY_BYTES,
+    API_VERSION, Cidr, Cluster, Credential, KIND, MachineConfig, Manifests, Mirror, Overlay,
+    PEER_PORT, PodSecurity, Problem, Registry, TOKEN_MIN_BYTES, Timings, Token, UPGRADE_KEY_BYTES,
 };
+
+mod machine;
+mod network;
 
 /// SubjectPublicKeyInfo of an uncompressed P-256 key, up to the point itself (RFC 5480): the rest is always 65 bytes.
 const P256_HEADER: [u8; 26] = [
@@ -54,15 +56,38 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
     let mut checker = Checker { outline, problems: Vec::new() };
     checker.expect_text("apiVersion", &document.api_version, API_VERSION);
     checker.expect_text("kind", &document.kind, KIND);
+    let level = level(&document);
     let cluster = checker.cluster(document.cluster);
-    let machine = checker.machine(document.machine.unwrap_or_default());
+    let machine = checker.machine("machine", document.machine.unwrap_or_default());
     let registries = checker.registries(document.registries);
+    let netboot = document.netboot.map(|netboot| checker.newcomers(netboot.machine));
     let factor = document.timings.and_then(|timings| timings.factor).unwrap_or(1);
     checker.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
     if checker.problems.is_empty() {
-        Ok(MachineConfig { cluster, machine, registries, timings: Timings { factor } })
+        Ok(MachineConfig {
+            cluster,
+            machine,
+            registries,
+            timings: Timings { factor },
+            netboot,
+            level,
+        })
     } else {
         Err(checker.problems)
+    }
+}
+
+/// The lowest level whose programs read the document.
+fn level(document: &Document) -> u32 {
+    let cluster = &document.cluster;
+    let is_third = cluster.voter_token.is_some()
+        || cluster.expect == Some(0)
+        || document.netboot.is_some()
+        || document.machine.as_ref().is_some_and(machine::needs_level_3);
+    match is_third {
+        true => 3,
+        false if cluster.pod_security.is_some() || cluster.issuer.is_some() => 2,
+        false => 1,
     }
 }
 
@@ -108,10 +133,17 @@ impl Checker<'_> {
 
     fn cluster(&mut self, cluster: document::Cluster) -> Cluster {
         self.label("cluster.name", &cluster.name);
-        let token = self.token(&cluster.token);
+        let token = self.token("cluster.token", &cluster.token);
+        let voter_token = cluster.voter_token.map(|it| self.token("cluster.voterToken", &it));
+        if voter_token.as_ref() == Some(&token) {
+            self.problem(
+                "cluster.voterToken",
+                "must differ from cluster.token, which workers have",
+            );
+        }
         let admin_key = self.admin_key(&cluster.admin_key);
         let expect = cluster.expect.unwrap_or(1);
-        self.within("cluster.expect", expect, 1, EXPECT_MAX);
+        self.within("cluster.expect", expect, 0, EXPECT_MAX);
         let peers = self.peers(&cluster.peers);
         let pods = Cidr::v4(Ipv4Addr::new(10, 244, 0, 0), 16);
         let pod_cidr = self.range("cluster.podCIDR", cluster.pod_cidr, pods, POD_PREFIXES);
@@ -149,6 +181,7 @@ impl Checker<'_> {
         Cluster {
             name,
             token,
+            voter_token,
             admin_key,
             expect,
             peers,
@@ -216,19 +249,16 @@ impl Checker<'_> {
     }
 
     /// The reason never repeats the token: it goes to a console that others may read.
-    fn token(&mut self, text: &str) -> Token {
+    fn token(&mut self, field: &str, text: &str) -> Token {
         let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('='));
         match bytes {
             Err(_) => {
-                self.problem("cluster.token", "is not base64url (letters, digits, '-' and '_')");
+                self.problem(field, "is not base64url (letters, digits, '-' and '_')");
             }
             Ok(bytes) if bytes.len() < TOKEN_MIN_BYTES => {
                 let least = TOKEN_MIN_BYTES * 8;
                 let found = bytes.len() * 8;
-                self.problem(
-                    "cluster.token",
-                    format!("must hold at least {least} bits, found {found}"),
-                );
+                self.problem(field, format!("must hold at least {least} bits, found {found}"));
             }
             Ok(bytes) => return Token(bytes),
         }
@@ -292,64 +322,6 @@ impl Checker<'_> {
             return cidr;
         }
         default
-    }
-
-    fn machine(&mut self, machine: document::Machine) -> Machine {
-        if let Some(hostname) = &machine.hostname {
-            self.label("machine.hostname", hostname);
-        }
-        let state_disk = machine.state.map(|state| state.disk);
-        if let Some(disk) = &state_disk
-            && (!disk.starts_with("/dev/") || disk.contains("..") || disk.len() <= "/dev/".len())
-        {
-            self.problem(
-                "machine.state.disk",
-                format!("must be a disk as /dev/vda, found {disk:?}"),
-            );
-        }
-        let network = machine.network.map_or(Network::Dhcp, |network| self.network(network));
-        let time_servers = machine.time.map(|time| time.servers).unwrap_or_default();
-        for (at, server) in time_servers.iter().enumerate() {
-            self.host(&format!("machine.time.servers[{at}]"), server);
-        }
-        Machine { hostname: machine.hostname, state_disk, network, time_servers }
-    }
-
-    fn network(&mut self, network: document::Network) -> Network {
-        let fixed = network.address.is_some();
-        match (network.dhcp, fixed) {
-            (Some(true), true) => {
-                self.problem("machine.network", "has both dhcp: true and an address: choose one");
-            }
-            (Some(false), false) => {
-                self.problem("machine.network", "has dhcp: false and no address");
-            }
-            (None, false) => self.problem("machine.network", "needs dhcp: true or an address"),
-            (Some(true), false) | (Some(false) | None, true) => {}
-        }
-        if !fixed
-            && (network.gateway.is_some()
-                || !network.nameservers.is_empty()
-                || network.link.is_some())
-        {
-            self.problem(
-                "machine.network",
-                "link, gateway and nameservers belong to a fixed address",
-            );
-        }
-        let Some(address) = network.address else { return Network::Dhcp };
-        let addresses: Vec<Cidr> =
-            self.parsed("machine.network.address", &address).into_iter().collect();
-        let gateway = network
-            .gateway
-            .and_then(|gateway| self.parsed::<IpAddr>("machine.network.gateway", &gateway));
-        let mut nameservers = Vec::new();
-        for (at, server) in network.nameservers.iter().enumerate() {
-            nameservers.extend(
-                self.parsed::<IpAddr>(&format!("machine.network.nameservers[{at}]"), server),
-            );
-        }
-        Network::Static { link: network.link, addresses, gateway, nameservers }
     }
 
     /// A DNS name or an address.

@@ -2,44 +2,59 @@
 //!
 //! Programs that write a config (`podium cluster new`) fill a [`Document`] and print it with [`Document::to_yaml`];
 //! programs that read one use [`super::decode`]. Every struct refuses keys that it does not know.
+//! `docs/machine-config.schema.json` is made of these structs and their comments, by a test.
 
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
 use super::outline::Outline;
 
+mod machine;
+mod network;
+
+pub use machine::{Disk, Encryption, Install, Machine, Proxy, State, Storage, Taint, Time};
+pub use network::{Bond, Link, Network, Port, Route, Vlan};
+
 /// The whole file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Document {
     /// Must be `podium.dev/v1`.
     pub api_version: String,
     /// Must be `MachineConfig`.
     pub kind: String,
-    /// See [`super::Cluster`].
+    /// Which cluster the machine belongs to.
     pub cluster: Cluster,
-    /// See [`super::Machine`].
+    /// What is special about this machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<Machine>,
-    /// See [`super::Registry`].
+    /// Where container images come from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub registries: Vec<Registry>,
-    /// See [`super::Timings`].
+    /// Answer PXE and HTTP boot on the machine's network, with the image that it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub netboot: Option<Netboot>,
+    /// How patient the machine is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timings: Option<Timings>,
 }
 
 /// `cluster:`
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Cluster {
     /// A DNS label.
     pub name: String,
     /// base64url, no padding, at least 128 bits.
     pub token: String,
+    /// The same, for machines that may vote. If the voters have it, a machine without it joins as a worker and stays one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub voter_token: Option<String>,
     /// base64 of a SubjectPublicKeyInfo.
     pub admin_key: String,
-    /// Machines that form the cluster; 1 if left out.
+    /// Machines that form the cluster; 1 if left out, 0 for a machine that only joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expect: Option<u32>,
     /// Addresses of other machines, as `10.0.2.11` or `10.0.2.11:6444`.
@@ -54,7 +69,7 @@ pub struct Cluster {
     /// `wireguard` (if left out), `vxlan` or `routes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay: Option<String>,
-    /// YAML documents, as a text: see [`super::Manifests`].
+    /// YAML documents, as a text: what the cluster makes when it has formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifests: Option<String>,
     /// What objects may take in the memory of each voter; 48 if left out.
@@ -83,63 +98,18 @@ impl std::fmt::Debug for Cluster {
     }
 }
 
-/// `machine:`
+/// `netboot:`
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Machine {
-    /// A DNS label.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hostname: Option<String>,
-    /// Where STATE may be made.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub state: Option<State>,
-    /// `{dhcp: true}`, or fixed addresses.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network: Option<Network>,
-    /// Time servers.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub time: Option<Time>,
-}
-
-/// `machine.state:`
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct State {
-    /// A whole disk, as `/dev/vda`.
-    pub disk: String,
-}
-
-/// `machine.network:`
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Network {
-    /// Ask a DHCP server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub dhcp: Option<bool>,
-    /// Which link the fixed address belongs to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub link: Option<String>,
-    /// A fixed address, as `10.0.2.15/24`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub address: Option<String>,
-    /// The default router.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gateway: Option<String>,
-    /// DNS servers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub nameservers: Vec<String>,
-}
-
-/// `machine.time:`
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Time {
-    /// Names or addresses.
-    pub servers: Vec<String>,
+pub struct Netboot {
+    /// What blank machines are told once they are approved; `install` is needed.
+    pub machine: Machine,
 }
 
 /// One of `registries:`
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Registry {
     /// The host in image references.
@@ -151,6 +121,7 @@ pub struct Registry {
 
 /// One of `registries[].mirrors:`
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Mirror {
     /// `https://host[:port]`.
@@ -174,6 +145,7 @@ impl std::fmt::Debug for Mirror {
 
 /// `timings:`
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Timings {
     /// 1 to 100.
@@ -194,6 +166,19 @@ impl Document {
     pub fn to_yaml(&self) -> Result<String, WriteError> {
         serde_saphyr::to_string(self).map_err(WriteError)
     }
+}
+
+/// The config for a machine that was booted by one with this config, which is found at `peer`: it joins, as a worker.
+/// None if the config boots nobody.
+pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
+    let own = parse(yaml, &Outline::of(yaml)).ok()?;
+    let machine = Machine { hostname: Some(name.to_owned()), ..own.netboot?.machine };
+    let mut cluster =
+        Cluster { voter_token: None, expect: Some(0), manifests: None, ..own.cluster };
+    if cluster.peers.is_empty() {
+        cluster.peers.push(peer.to_string());
+    }
+    Some(Document { cluster, machine: Some(machine), netboot: None, ..own })
 }
 
 /// Reads the shape; the first thing that does not fit is the problem.
@@ -235,7 +220,7 @@ fn problem(error: &serde_saphyr::Error, outline: &Outline) -> Problem {
 /// What a scalar type is called by people who write YAML.
 fn meaning(scalar: &str) -> &str {
     match scalar {
-        "u32" => "a whole number",
+        "u32" | "u16" => "a whole number",
         "bool" => "true or false",
         other => other,
     }

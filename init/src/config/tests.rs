@@ -2,6 +2,8 @@
 
 use super::*;
 
+mod machine;
+
 const GOOD: &str = "\
 apiVersion: podium.dev/v1
 kind: MachineConfig
@@ -49,11 +51,12 @@ fn a_full_document_is_read() {
     assert_eq!(config.cluster.service_cidr.to_string(), "10.96.0.0/16");
     assert_eq!(config.machine.state_disk.as_deref(), Some("/dev/vda"));
     assert_eq!(config.timings.factor, 4);
-    let Network::Static { addresses, gateway, .. } = &config.machine.network else {
-        panic!("a fixed address")
+    let [Link { addressing, .. }] = config.machine.network.links.as_slice() else {
+        panic!("one link")
     };
-    assert_eq!(addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.2.15/24"]);
-    assert_eq!(*gateway, Some("10.0.2.2".parse().expect("an address")));
+    assert_eq!(addressing.addresses, ["10.0.2.15/24".parse().expect("an address")]);
+    let routers: Vec<_> = addressing.routes.iter().map(|route| route.router).collect();
+    assert_eq!(routers, ["10.0.2.2".parse().ok()]);
     let mirror =
         config.registries.first().and_then(|registry| registry.mirrors.first()).expect("a mirror");
     assert_eq!(
@@ -72,7 +75,10 @@ fn secrets_do_not_show_in_debug_output() {
 fn an_unknown_key_is_named_with_its_place() {
     assert_eq!(
         replaced("  hostname: one\n", "  hostnam: one\n"),
-        ["machine.hostnam (line 9): unknown key; known here: hostname, state, network, time"]
+        [
+            "machine.hostnam (line 9): unknown key; known here: hostname, install, state, disks, network, time, sysctls, modules, \
+          certificates, proxy, labels, taints"
+        ]
     );
 }
 
@@ -91,7 +97,7 @@ fn an_unknown_key_at_the_top_is_named() {
     assert_eq!(
         replaced("timings:\n", "timing:\n"),
         [
-            "timing (line 21): unknown key; known here: apiVersion, kind, cluster, machine, registries, timings"
+            "timing (line 21): unknown key; known here: apiVersion, kind, cluster, machine, registries, netboot, timings"
         ]
     );
 }
@@ -124,7 +130,7 @@ fn a_value_of_the_wrong_type_is_named() {
 fn all_bad_values_are_reported_together() {
     let yaml = GOOD
         .replace("name: demo", "name: Demo")
-        .replace("expect: 1", "expect: 0")
+        .replace("expect: 1", "expect: 8")
         .replace("disk: /dev/vda", "disk: vda")
         .replace("        password: secret\n", "");
     assert_eq!(
@@ -132,7 +138,7 @@ fn all_bad_values_are_reported_together() {
         [
             "cluster.name (line 4): must be 1 to 63 lower-case letters, digits and '-', with no '-' at either end, \
              found \"Demo\"",
-            "cluster.expect (line 7): must be from 1 to 7, found 0",
+            "cluster.expect (line 7): must be from 0 to 7, found 8",
             "machine.state.disk (line 10): must be a disk as /dev/vda, found \"vda\"",
             "registries[0].mirrors[0].password (line 18): is missing: username and password go together",
         ]
@@ -231,10 +237,10 @@ fn only_a_config_that_older_programs_refuse_is_of_a_higher_level() {
         decode(&GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  podSecurity: {level}\n")))
             .expect("a good document")
     };
-    assert_eq!(decode(GOOD).expect("a good document").level(), 1);
-    assert_eq!(with("privileged").level(), LEVEL, "the field alone is refused");
+    assert_eq!(decode(GOOD).expect("a good document").level, 1);
+    assert_eq!(with("privileged").level, 2, "the field alone is refused");
     let strict = with("baseline");
-    assert_eq!((strict.cluster.pod_security, strict.level()), (Some(PodSecurity::Baseline), LEVEL));
+    assert_eq!((strict.cluster.pod_security, strict.level), (Some(PodSecurity::Baseline), 2));
     assert_eq!(
         replaced("  expect: 1\n", "  expect: 1\n  podSecurity: strict\n"),
         [
@@ -318,6 +324,7 @@ fn a_written_document_reads_back() {
     let document = document::Document {
         api_version: API_VERSION.to_owned(),
         kind: KIND.to_owned(),
+        netboot: None,
         cluster: document::Cluster {
             name: "demo".to_owned(),
             token: "AAECAwQFBgcICQoLDA0ODw".to_owned(),

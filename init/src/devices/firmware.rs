@@ -9,12 +9,17 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{IFlags, ioctl_setflags};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
+use crate::disk::gpt::Partition;
 use crate::modules::{ModuleList, ModuleLoader};
 
 const FIRMWARE: &str = "/sys/firmware/efi";
 const VARIABLES: &str = "/sys/firmware/efi/efivars";
 /// The boot manager's own, behind each name.
 const OWNER: &str = "4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
+/// The firmware's own.
+const GLOBAL: &str = "8be4df61-93ca-11d2-aa0d-00e098032b8c";
+/// What the firmware's menu calls the disk.
+const NAME: &str = "Podium";
 /// Kept without power, for the boot manager and for us.
 const ATTRIBUTES: u32 = 7;
 
@@ -25,33 +30,73 @@ pub(crate) fn is_uefi() -> bool {
 
 /// Has the boot manager start this image when it runs next, and only then.
 pub(crate) fn boot_once(modules: &mut ModuleLoader, image: &str) -> io::Result<()> {
-    let letters = image.encode_utf16().chain([0]).flat_map(u16::to_le_bytes);
-    let value: Vec<u8> = ATTRIBUTES.to_le_bytes().into_iter().chain(letters).collect();
+    with_variables(modules, || write(&variable("LoaderEntryOneShot", OWNER), &utf16(image)))
+}
+
+/// Has the firmware start the boot manager on this partition before it tries anything else, as a medium or the network.
+pub(crate) fn boot_first(modules: &mut ModuleLoader, partition: &Partition) -> io::Result<()> {
+    let option = load_option(partition);
     with_variables(modules, || {
-        let path = variable("LoaderEntryOneShot");
-        if let Ok(old) = File::open(&path) {
-            // The kernel protects variables from being deleted by mistake.
-            ioctl_setflags(&old, IFlags::empty())?;
-        }
-        // A variable is written whole, or not at all.
-        let mut file = File::options().write(true).create(true).truncate(false).open(&path)?;
-        match file.write(&value)? {
-            written if written == value.len() => Ok(()),
-            _ => Err(io::ErrorKind::WriteZero.into()),
-        }
+        let path = |number: u16| variable(&format!("Boot{number:04X}"), GLOBAL);
+        let is_ours =
+            |value: Vec<u8>| value.get(6..).is_some_and(|it| it.starts_with(&utf16(NAME)));
+        let number = (0..=u16::MAX).find(|it| read(&path(*it)).map_or(true, is_ours));
+        let number = number.ok_or(io::ErrorKind::StorageFull)?;
+        write(&path(number), &option)?;
+        let (own, order) = (number.to_le_bytes(), variable("BootOrder", GLOBAL));
+        let before = read(&order).unwrap_or_default();
+        let others = before.as_chunks().0.iter().filter(|other| **other != own);
+        write(&order, &std::iter::once(&own).chain(others).flatten().copied().collect::<Vec<_>>())
     })
+}
+
+/// `EFI_LOAD_OPTION` (UEFI 2.10, 3.1.3) with a path of a partition in a GPT, a file, and the end (10.3.5).
+fn load_option(partition: &Partition) -> Vec<u8> {
+    const ACTIVE: u32 = 1;
+    let length = |bytes: usize| u16::try_from(bytes).unwrap_or_default().to_le_bytes();
+    let node = |kind: [u8; 2], data: &[u8]| [&kind[..], &length(data.len() + 4), data].concat();
+    let Partition { number, first, last, id, .. } = partition;
+    let sectors = last - first + 1;
+    let drive =
+        [&number.to_le_bytes()[..], &first.to_le_bytes(), &sectors.to_le_bytes(), &id.0, &[2, 2]];
+    let file = utf16(r"\EFI\BOOT\BOOTX64.EFI");
+    let path =
+        [node([4, 1], &drive.concat()), node([4, 4], &file), node([0x7f, 0xff], &[])].concat();
+    [&ACTIVE.to_le_bytes()[..], &length(path.len()), &utf16(NAME), &path].concat()
 }
 
 /// The id of the partition that the boot manager was started from, if there was a boot manager.
 pub(crate) fn loader_partition(modules: &mut ModuleLoader) -> Option<String> {
-    let value = with_variables(modules, || fs::read(variable("LoaderDevicePartUUID"))).ok()?;
-    let letters = value.get(size_of_val(&ATTRIBUTES)..)?.as_chunks::<2>().0;
+    let value = with_variables(modules, || read(&variable("LoaderDevicePartUUID", OWNER))).ok()?;
+    let letters = value.as_chunks::<2>().0;
     let letters: Vec<u16> = letters.iter().map(|letter| u16::from_le_bytes(*letter)).collect();
     Some(String::from_utf16_lossy(&letters).trim_end_matches('\0').to_ascii_lowercase())
 }
 
-fn variable(name: &str) -> PathBuf {
-    Path::new(VARIABLES).join(format!("{name}-{OWNER}"))
+fn variable(name: &str, owner: &str) -> PathBuf {
+    Path::new(VARIABLES).join(format!("{name}-{owner}"))
+}
+
+fn utf16(text: &str) -> Vec<u8> {
+    text.encode_utf16().chain([0]).flat_map(u16::to_le_bytes).collect()
+}
+
+fn read(variable: &Path) -> io::Result<Vec<u8>> {
+    Ok(fs::read(variable)?.get(size_of_val(&ATTRIBUTES)..).unwrap_or_default().to_vec())
+}
+
+fn write(variable: &Path, value: &[u8]) -> io::Result<()> {
+    if let Ok(old) = File::open(variable) {
+        // The kernel protects variables from being deleted by mistake.
+        ioctl_setflags(&old, IFlags::empty())?;
+    }
+    // A variable is written whole, or not at all.
+    let value = [&ATTRIBUTES.to_le_bytes(), value].concat();
+    let mut file = File::options().write(true).create(true).truncate(false).open(variable)?;
+    match file.write(&value)? {
+        written if written == value.len() => Ok(()),
+        _ => Err(io::ErrorKind::WriteZero.into()),
+    }
 }
 
 fn with_variables<T>(

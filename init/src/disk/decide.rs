@@ -99,6 +99,11 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
     }
 }
 
+/// Whether Podium is on one of them.
+pub(crate) fn has_state(disks: &[Disk]) -> bool {
+    disks.iter().any(|disk| state_partition(disk).is_some())
+}
+
 /// The disk's STATE partition, if it has one.
 fn state_partition(disk: &Disk) -> Option<(&Disk, &Table, u32)> {
     let Contents::Partitioned(table, _) = &disk.contents else { return None };

@@ -3,13 +3,24 @@
 //! There is no mkfs and no fsck here: the template is a finished empty file system (see the image crate's
 //! `template`), and after a power cut the journal does what it is for.
 
+use std::ffi::CStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use rustix::mount::MountFlags;
+
+use super::scan;
+use crate::console::warn;
+
 /// ext4's block in the template.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
+/// The empty file system, in the initramfs.
+pub(crate) const TEMPLATE: &str = "/lib/podium/state.template";
+/// How the journal's own superblock begins, and where it has the number of its first transaction (linux/jbd2.h).
+const JOURNAL: [u8; 8] = [0xc0, 0x3b, 0x39, 0x98, 0, 0, 0, 4];
+const SEQUENCE_AT: u64 = 0x18;
 const MAGIC: &[u8; 8] = b"PODEXT4\x01";
 const SUPERBLOCK_AT: usize = 1024;
 
@@ -68,24 +79,37 @@ pub(crate) enum TemplateError {
 /// [`TemplateError`].
 pub(crate) fn make(template: &Path, device: &Path) -> Result<(), TemplateError> {
     let template = fs::read(template).map_err(TemplateError::Read)?;
-    let blocks = unpack(&template).ok_or(TemplateError::Damaged)?;
+    let (_, blocks) = unpack(&template).ok_or(TemplateError::Damaged)?;
     let partition = fs::File::options().write(true).open(device).map_err(TemplateError::Write)?;
     let (first, rest): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(number, _)| *number == 0);
     for part in [rest, first] {
         for (number, block) in part {
-            partition
-                .write_all_at(block, u64::from(number) * BLOCK_BYTES)
-                .map_err(TemplateError::Write)?;
+            let at = u64::from(number) * BLOCK_BYTES;
+            partition.write_all_at(block, at).map_err(TemplateError::Write)?;
+            if block.starts_with(&JOURNAL) {
+                begin_elsewhere(&partition, at).map_err(TemplateError::Write)?;
+            }
         }
         partition.sync_all().map_err(TemplateError::Write)?;
     }
     Ok(())
 }
 
-/// The blocks of a template by number.
-fn unpack(template: &[u8]) -> Option<Vec<(u32, &[u8])>> {
+/// The disk may hold the journal of an earlier file system from the same template. With the same numbers, its transactions would be
+/// taken for this one's after a power cut.
+fn begin_elsewhere(partition: &fs::File, journal_at: u64) -> io::Result<()> {
+    let mut sequence = [0u8; 4];
+    rustix::rand::getrandom(&mut sequence, rustix::rand::GetRandomFlags::empty())?;
+    partition.write_all_at(&sequence, journal_at + SEQUENCE_AT)
+}
+
+/// Blocks by their numbers.
+pub(crate) type Blocks<'a> = Vec<(u32, &'a [u8])>;
+
+/// How many blocks the file system of a template has, and those that are not zero.
+pub(crate) fn unpack(template: &[u8]) -> Option<(u32, Blocks<'_>)> {
     let rest = template.strip_prefix(MAGIC)?;
-    let (_blocks, rest) = take_number(rest)?;
+    let (size, rest) = take_number(rest)?;
     let (count, mut rest) = take_number(rest)?;
     let mut blocks = Vec::new();
     for _ in 0..count {
@@ -94,7 +118,7 @@ fn unpack(template: &[u8]) -> Option<Vec<(u32, &[u8])>> {
         blocks.push((number, block));
         rest = after;
     }
-    rest.is_empty().then_some(blocks)
+    rest.is_empty().then_some((size, blocks))
 }
 
 fn take_number(bytes: &[u8]) -> Option<(u32, &[u8])> {
@@ -102,11 +126,24 @@ fn take_number(bytes: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_le_bytes(*number), rest))
 }
 
+/// Mounts a file system, grows it to its device, and gives it a UUID of its own if it was `made` just now.
+pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) -> io::Result<()> {
+    let flags = MountFlags::NOATIME | MountFlags::NODEV;
+    rustix::mount::mount(device, folder, "ext4", flags, Some(options))?;
+    if let Err(error) = grow(folder, scan::bytes_of(device)) {
+        warn(&format!("{} could not be grown to its partition: {error}", folder.display()));
+    }
+    if made && let Err(error) = new_uuid(folder) {
+        warn(&format!("{} keeps the template's UUID: {error}", folder.display()));
+    }
+    Ok(())
+}
+
 /// Grows the mounted file system to the partition's size, if it is smaller.
 ///
 /// # Errors
 /// The kernel's.
-pub(crate) fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
+fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
     let wanted = partition_bytes / BLOCK_BYTES;
     let statistics = rustix::fs::statvfs(mount_point)?;
     let present = statistics.f_blocks * statistics.f_frsize / BLOCK_BYTES;
@@ -122,7 +159,7 @@ pub(crate) fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool>
 ///
 /// # Errors
 /// The kernel's.
-pub(crate) fn new_uuid(mount_point: &Path) -> io::Result<()> {
+fn new_uuid(mount_point: &Path) -> io::Result<()> {
     let mut uuid = [0u8; 16];
     rustix::rand::getrandom(&mut uuid, rustix::rand::GetRandomFlags::empty())?;
     super::ioctl::ext4_set_uuid(&fs::File::open(mount_point)?, uuid)

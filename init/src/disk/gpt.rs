@@ -20,6 +20,9 @@ pub(crate) const ESP_TYPE: Guid =
 /// The type of Podium's STATE partition; the image crate writes the same.
 pub(crate) const STATE_TYPE: Guid =
     Guid::new(0x706F_6469, 0x756D, 0x4E5F, [0x83, 0x74, 0x61, 0x74, 0x65, 0x00, 0x00, 0x00]);
+/// The type of a partition that is a disk of `machine.disks`; it has that one's name.
+pub(crate) const STORAGE_TYPE: Guid =
+    Guid::new(0x706F_6469, 0x756D, 0x4E5F, [0x83, 0x74, 0x6F, 0x72, 0x61, 0x67, 0x65, 0x00]);
 /// The partition's name, for people.
 pub(crate) const STATE_NAME: &str = "PODIUM-STATE";
 

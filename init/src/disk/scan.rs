@@ -5,62 +5,42 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use podium_init::hardware::{self, Drive};
+
 use super::decide::{Contents, Disk};
 use super::gpt::{ESP_TYPE, Ends, SECTOR, Table};
+use super::media;
 
 /// How much of each end is looked at: partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and
 /// of the common file systems lie inside.
-const END_BYTES: u64 = 1 << 20;
+pub(super) const END_BYTES: u64 = 1 << 20;
 const BLOCK: &str = "/sys/class/block";
 
-/// All whole, writable, fixed disks, by name.
+/// All whole, writable, fixed disks, by name. What can be taken out or not written to is no place for STATE.
 pub(crate) fn disks() -> Vec<Disk> {
-    let mut names: Vec<String> = fs::read_dir(BLOCK)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| is_disk(&Path::new(BLOCK).join(name)))
-        .collect();
-    names.sort();
-    names.into_iter().filter_map(|name| disk(&name)).collect()
+    drives().into_iter().map(|(_, disk)| disk).collect()
 }
 
-/// A disk has hardware behind it and is no partition; what can be taken out or not written to is no place for STATE.
-fn is_disk(folder: &Path) -> bool {
-    let zero =
-        |file: &str| fs::read_to_string(folder.join(file)).is_ok_and(|text| text.trim() == "0");
-    folder.join("device").exists()
-        && !folder.join("partition").exists()
-        && zero("removable")
-        && zero("ro")
+/// The same, with what each says of itself.
+pub(crate) fn drives() -> Vec<(Drive, Disk)> {
+    let fixed = hardware::drives().into_iter().filter(|drive| drive.is_fixed);
+    fixed.filter_map(|drive| disk(&drive).map(|disk| (drive, disk))).collect()
 }
 
-fn disk(name: &str) -> Option<Disk> {
-    let sectors: u64 =
-        fs::read_to_string(Path::new(BLOCK).join(name).join("size")).ok()?.trim().parse().ok()?;
-    if sectors == 0 {
-        return None;
-    }
-    let path = format!("/dev/{name}");
-    let contents = if sector_bytes(name) == Some(SECTOR) {
-        contents(&path, sectors)
-            .unwrap_or_else(|error| Contents::Foreign(format!("it cannot be read: {error}")))
+fn disk(drive: &Drive) -> Option<Disk> {
+    let (path, sectors) = (drive.path.clone(), drive.bytes / SECTOR);
+    let contents = if drive.sector_bytes() == Some(SECTOR) {
+        contents(&path, sectors).unwrap_or_else(|error| {
+            Some(Contents::Foreign(format!("it cannot be read: {error}")))
+        })?
     } else {
         Contents::Foreign("its sectors are not of 512 bytes".to_owned())
     };
     Some(Disk { path, sectors, contents })
 }
 
-fn sector_bytes(name: &str) -> Option<u64> {
-    fs::read_to_string(Path::new(BLOCK).join(name).join("queue/logical_block_size"))
-        .ok()?
-        .trim()
-        .parse()
-        .ok()
-}
-
-fn contents(path: &str, sectors: u64) -> io::Result<Contents> {
+/// Nothing if it is a medium.
+fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
     let file = fs::File::open(path)?;
     let bytes = sectors * SECTOR;
     let length = END_BYTES.min(bytes);
@@ -70,7 +50,7 @@ fn contents(path: &str, sectors: u64) -> io::Result<Contents> {
         Ok(buffer)
     };
     let (head, tail) = (read(0)?, read(bytes - length)?);
-    Ok(classify(&head, &tail))
+    Ok((!media::is_one(&head)).then(|| classify(&head, &tail)))
 }
 
 /// What the ends of a disk say.
@@ -94,6 +74,26 @@ fn classify(head: &[u8], tail: &[u8]) -> Contents {
 pub(crate) fn partition_device(disk: &str, number: u32) -> PathBuf {
     let separator = if disk.ends_with(|last: char| last.is_ascii_digit()) { "p" } else { "" };
     PathBuf::from(format!("{disk}{separator}{number}"))
+}
+
+/// The size of a disk or a partition.
+pub(crate) fn bytes_of(device: &Path) -> u64 {
+    let size = Path::new(BLOCK).join(device.file_name().unwrap_or_default()).join("size");
+    fs::read_to_string(size).unwrap_or_default().trim().parse::<u64>().unwrap_or_default() * SECTOR
+}
+
+/// A partition's own id, as the kernel shows it.
+pub(crate) fn partition_id(device: &Path) -> Option<String> {
+    let text =
+        fs::read_to_string(Path::new(BLOCK).join(device.file_name()?).join("uevent")).ok()?;
+    let id = text.lines().find_map(|line| line.strip_prefix("PARTUUID="))?;
+    Some(id.to_ascii_lowercase())
+}
+
+/// Whether any drive has a partition of this id.
+pub(crate) fn has_partition(id: &str) -> bool {
+    let mut all = fs::read_dir(BLOCK).into_iter().flatten().flatten();
+    all.any(|entry| partition_id(&entry.path()).is_some_and(|found| found == id))
 }
 
 /// The devices of all EFI system partitions.

@@ -2,22 +2,22 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use podium_init::protocol::StateStatus;
-use rustix::mount::{MountFlags, mount};
+use podium_init::config::Machine;
+use podium_init::hardware;
+use podium_init::protocol::{StateStatus, Wipe};
 
-use super::decide::{Contents, Decision, Disk, DiskPreference, decide};
+use super::decide::{Contents, Decision, Disk, DiskPreference, decide, has_state};
 use super::ext4::{self, PartitionContents, TemplateError};
-use super::gpt::{Guid, Partition, Region, SECTOR, STATE_NAME, STATE_TYPE, Table};
-use super::{ioctl, scan};
+use super::gpt::{STATE_NAME, STATE_TYPE};
+use super::vault::{self, Head, Secret, VaultError};
+use super::{scan, table};
 use crate::console::{chain, warn};
+use crate::modules::ModuleLoader;
 
 /// Where STATE is mounted.
 pub(crate) const MOUNT_POINT: &str = "/var";
-/// The template in the initramfs.
-const TEMPLATE: &str = "/lib/podium/state.template";
 /// What ext4 does with a fault and with a shortage.
 ///
 /// - `errors=remount-ro`: better a node that says so than one that makes it worse.
@@ -79,26 +79,55 @@ pub(crate) enum StateError {
         device: PathBuf,
         /// Why.
         #[source]
-        source: rustix::io::Errno,
+        source: io::Error,
     },
+    /// It is encrypted, or is to be.
+    #[error(transparent)]
+    Vault(#[from] VaultError),
 }
 
 /// STATE, as far as it has come.
 #[derive(Debug, Default)]
 pub(crate) struct StatePartition {
     status: StateStatus,
-    /// The disks that were there when it was last looked for.
-    disks: Option<Vec<String>>,
+    /// The drives that were there when it was first looked for, and last.
+    drives: Option<(Vec<String>, Vec<String>)>,
+    /// Its disk and its partition, once they are known.
+    place: Option<(String, PathBuf)>,
+    /// What the administrator has said that opens it.
+    secret: Option<Secret>,
+    awaits_install: bool,
 }
 
 impl StatePartition {
-    /// Finds or makes STATE by the safety rule, and mounts it; `named` is the disk of the machine config.
-    pub(crate) fn mount(&mut self, named: Option<&str>) -> &StateStatus {
+    /// Finds STATE by the safety rule, and mounts it. It is made only for a config, which says where and how.
+    pub(crate) fn mount(&mut self, machine: Option<&Machine>, modules: &mut ModuleLoader) {
+        if self.is_mounted() {
+            return;
+        }
+        let now = drives();
+        let first = self.drives.take().map_or_else(|| now.clone(), |(first, _)| first);
+        let named = machine.and_then(|machine| machine.state_disk.as_deref());
+        let preference = DiskPreference { named, late: first != now };
+        self.drives = Some((first, now));
         let disks = scan::disks();
-        let late = self.disks.replace(paths(&disks)).is_some();
-        self.status = mount_state(&disks, DiskPreference { named, late })
-            .unwrap_or_else(|error| StateStatus::Refused { reason: chain(&error) });
-        &self.status
+        self.awaits_install = machine.is_some_and(|it| it.install.is_some()) && !has_state(&disks);
+        let mounted = match decide(&disks, preference) {
+            _ if self.awaits_install => Ok(refused("Podium is on no disk yet")),
+            Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),
+            Decision::Make { .. } if machine.is_none() => Ok(refused(UNMADE)),
+            Decision::Make { disk } => {
+                make_table(&disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
+            }
+            Decision::Use { disk, partition, grow_to, repair } => {
+                let table = match grow_to.is_some() || repair {
+                    true => rewrite_table(&disks, &disk, partition, grow_to),
+                    false => Ok(()),
+                };
+                table.and_then(|()| self.open(disk, partition, machine, modules))
+            }
+        };
+        self.status = mounted.unwrap_or_else(|error| refused(&chain(&error)));
     }
 
     /// What became of it.
@@ -106,90 +135,138 @@ impl StatePartition {
         &self.status
     }
 
-    /// Whether it was refused, and there are other disks now than then: one of them may hold it.
+    pub(crate) fn is_mounted(&self) -> bool {
+        matches!(self.status, StateStatus::Mounted { .. })
+    }
+
+    /// Whether the config says where Podium is to be installed, and it is nowhere.
+    pub(crate) fn awaits_install(&self) -> bool {
+        self.awaits_install
+    }
+
+    /// Whether it was refused, and there are other drives now than then: one of them may hold it, or a config.
     pub(crate) fn should_retry(&self) -> bool {
         matches!(self.status, StateStatus::Refused { .. })
-            && self.disks.as_ref() != Some(&paths(&scan::disks()))
+            && self.drives.as_ref().is_none_or(|(_, last)| *last != drives())
     }
-}
 
-fn paths(disks: &[Disk]) -> Vec<String> {
-    disks.iter().map(|disk| disk.path.clone()).collect()
-}
+    /// Takes the secret with which it is opened at the next [`StatePartition::mount`].
+    pub(crate) fn unlock(&mut self, secret: [u8; 32]) -> Result<(), String> {
+        let (StateStatus::Locked { .. }, Some((_, device))) = (&self.status, &self.place) else {
+            return Err("STATE is not locked".to_owned());
+        };
+        let secret = Secret(secret);
+        if !Head::read(device).ok().flatten().is_some_and(|head| head.fits(&secret)) {
+            return Err("this is not the recovery key that STATE was made for".to_owned());
+        }
+        self.secret = Some(secret);
+        Ok(())
+    }
 
-/// A refusal by the rule is no error but [`StateStatus::Refused`].
-fn mount_state(disks: &[Disk], preference: DiskPreference<'_>) -> Result<StateStatus, StateError> {
-    let (disk, number) = match decide(disks, preference) {
-        Decision::Refuse { reason } => return Ok(StateStatus::Refused { reason }),
-        Decision::Use { disk, partition, grow_to, repair } => {
-            if grow_to.is_some() || repair {
-                rewrite_table(disks, &disk, partition, grow_to)?;
+    /// What is to be made blank for a reset, in order.
+    pub(crate) fn devices(&self, wipe: Wipe) -> Vec<PathBuf> {
+        let Some((disk, partition)) = self.place.clone() else { return Vec::new() };
+        match wipe {
+            Wipe::State => vec![partition],
+            Wipe::All => vec![partition, disk.into()],
+        }
+    }
+
+    /// A refusal is no error but a [`StateStatus`].
+    fn open(
+        &mut self,
+        disk: String,
+        number: u32,
+        machine: Option<&Machine>,
+        modules: &mut ModuleLoader,
+    ) -> Result<StateStatus, StateError> {
+        let device = scan::partition_device(&disk, number);
+        self.place = Some((disk, device.clone()));
+        let unreadable = |source| StateError::Probe { device: device.clone(), source };
+        if let Some(head) = Head::read(&device).map_err(unreadable)? {
+            return self.open_vault(&device, head, modules);
+        }
+        match (ext4::probe(&device).map_err(unreadable)?, machine) {
+            (PartitionContents::Ext4, _) => mount(&device, &device, false),
+            (PartitionContents::Foreign, _) => Err(StateError::Foreign(device)),
+            (PartitionContents::Empty, None) => Ok(refused(UNMADE)),
+            (PartitionContents::Empty, Some(Machine { encryption: None, .. })) => {
+                make_file_system(&device)?;
+                mount(&device, &device, true)
             }
-            (disk, partition)
+            (PartitionContents::Empty, Some(Machine { encryption: Some(encryption), .. })) => {
+                let (head, secret) = Head::new(encryption, modules)?;
+                let inside = vault::open(&device, &secret, modules)?;
+                make_file_system(&inside)?;
+                // Last: until now the partition is empty, and is made anew after a power cut.
+                head.write(&device)?;
+                mount(&device, &inside, true)
+            }
         }
-        Decision::Make { disk } => {
-            make_partition(disks, &disk)?;
-            (disk, 1)
-        }
-    };
-    let device = scan::partition_device(&disk, number);
-    let made = match ext4::probe(&device)
-        .map_err(|source| StateError::Probe { device: device.clone(), source })?
-    {
-        PartitionContents::Ext4 => false,
-        PartitionContents::Foreign => return Err(StateError::Foreign(device)),
-        PartitionContents::Empty => {
-            let template = Path::new(TEMPLATE);
-            ext4::make(template, &device)
-                .map_err(|source| StateError::Make { device: device.clone(), source })?;
-            true
-        }
-    };
-    mount_ext4(&device, made)
+    }
+
+    fn open_vault(
+        &mut self,
+        device: &Path,
+        mut head: Head,
+        modules: &mut ModuleLoader,
+    ) -> Result<StateStatus, StateError> {
+        let secret = match self.secret.take() {
+            Some(secret) => {
+                if let Err(error) = head.seal_again(&secret).and_then(|()| head.write(device)) {
+                    warn(&format!("the next boot will wait for the key, too: {}", chain(&error)));
+                }
+                secret
+            }
+            None => match head.unseal() {
+                Ok(secret) => secret,
+                Err(error) => {
+                    let (reason, challenge) = (chain(&error), head.challenge);
+                    return Ok(StateStatus::Locked { reason, challenge });
+                }
+            },
+        };
+        mount(device, &vault::open(device, &secret, modules)?, false)
+    }
 }
 
-fn mount_ext4(device: &Path, made: bool) -> Result<StateStatus, StateError> {
-    let flags = MountFlags::NOATIME | MountFlags::NODEV;
-    mount(device, MOUNT_POINT, "ext4", flags, Some(OPTIONS))
-        .map_err(|source| StateError::Mount { device: device.to_owned(), source })?;
-    let size_bytes = partition_bytes(device);
+const UNMADE: &str = "it is made when there is a config";
+
+fn refused(reason: &str) -> StateStatus {
+    StateStatus::Refused { reason: reason.to_owned() }
+}
+
+fn drives() -> Vec<String> {
+    hardware::drives().into_iter().map(|drive| drive.path).collect()
+}
+
+fn make_file_system(device: &Path) -> Result<(), StateError> {
+    ext4::make(Path::new(ext4::TEMPLATE), device)
+        .map_err(|source| StateError::Make { device: device.to_owned(), source })
+}
+
+/// `inside`: the partition itself, or what decrypts it.
+fn mount(partition: &Path, inside: &Path, made: bool) -> Result<StateStatus, StateError> {
     let folder = Path::new(MOUNT_POINT);
-    if let Err(error) = ext4::grow(folder, size_bytes) {
-        warn(&format!("STATE could not be grown to its partition: {error}"));
-    }
-    if made && let Err(error) = ext4::new_uuid(folder) {
-        warn(&format!("STATE keeps the template's UUID: {error}"));
-    }
+    ext4::mount(inside, folder, OPTIONS, made)
+        .map_err(|source| StateError::Mount { device: partition.to_owned(), source })?;
     for name in FOLDERS {
         // A full disk must not stop the machine; whoever needs the folder will say so.
         let _ = fs::create_dir_all(folder.join(name));
     }
-    // The template has done its work; it is memory.
-    let _ = fs::remove_file(TEMPLATE);
-    Ok(StateStatus::Mounted { device: device.display().to_string(), size_bytes, made })
+    Ok(StateStatus::Mounted {
+        device: partition.display().to_string(),
+        size_bytes: scan::bytes_of(partition),
+        made,
+        encrypted: inside != partition,
+    })
 }
 
-fn partition_bytes(device: &Path) -> u64 {
-    let name =
-        device.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let text = fs::read_to_string(format!("/sys/class/block/{name}/size")).unwrap_or_default();
-    text.trim().parse::<u64>().unwrap_or_default() * SECTOR
-}
-
-fn make_partition(disks: &[Disk], path: &str) -> Result<(), StateError> {
+fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
     let sectors = disks.iter().find(|disk| disk.path == path).map_or(0, |disk| disk.sectors);
-    let mut table = Table { disk: random_guid(), partitions: Vec::new() };
-    let (first, last) = table.free_end(sectors);
-    table.partitions.push(Partition {
-        number: 1,
-        kind: STATE_TYPE,
-        id: random_guid(),
-        first,
-        last,
-        attributes: 0,
-        name: STATE_NAME.encode_utf16().collect(),
-    });
-    write_table(path, &table, sectors)
+    let new = table::new(sectors, &[(STATE_TYPE, STATE_NAME, None)]);
+    table::write(path, &new, sectors)
+        .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }
 
 /// Writes both copies of a disk's table, with STATE ending at `last` if it is to grow.
@@ -200,36 +277,13 @@ fn rewrite_table(
     last: Option<u64>,
 ) -> Result<(), StateError> {
     let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return Ok(()) };
-    let Contents::Partitioned(table, _) = &disk.contents else { return Ok(()) };
-    let mut table = table.clone();
-    for partition in &mut table.partitions {
+    let Contents::Partitioned(known, _) = &disk.contents else { return Ok(()) };
+    let mut new = known.clone();
+    for partition in &mut new.partitions {
         if partition.number == number {
             partition.last = last.unwrap_or(partition.last);
         }
     }
-    write_table(path, &table, disk.sectors)
-}
-
-fn write_table(path: &str, table: &Table, sectors: u64) -> Result<(), StateError> {
-    let failed = |source| StateError::Table { disk: path.to_owned(), source };
-    let disk = fs::File::options().read(true).write(true).open(path).map_err(failed)?;
-    for region in table.regions(sectors) {
-        match region {
-            Region::Write { sector, bytes } => {
-                disk.write_all_at(&bytes, sector * SECTOR).map_err(failed)?;
-            }
-            Region::Sync => disk.sync_all().map_err(failed)?,
-        }
-    }
-    ioctl::reread_partitions(&disk).map_err(failed)
-}
-
-/// A version-4 GUID.
-fn random_guid() -> Guid {
-    let mut bytes = [0u8; 16];
-    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    let [_, _, _, _, _, _, _, version, variant, ..] = &mut bytes;
-    *version = *version & 0x0f | 0x40;
-    *variant = *variant & 0x3f | 0x80;
-    Guid(bytes)
+    table::write(path, &new, disk.sectors)
+        .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }

@@ -3,10 +3,11 @@
 use podium_init::protocol::ShutdownKind;
 
 use super::GRACE;
-use crate::boot::{Boot, LATE_DISK_PHASES};
+use crate::boot::{Boot, LATE_PHASES};
 use crate::console::{chain, warn};
 use crate::devices::power::PowerButton;
 use crate::devices::uevent::Uevents;
+use crate::disk::storage;
 use crate::init::Init;
 
 pub(super) fn handle_uevents(init: &mut Init) {
@@ -27,7 +28,11 @@ pub(super) fn handle_uevents(init: &mut Init) {
     }
     // A disk that came late may be the one with STATE. The boot's own disks are announced once more here; they change nothing.
     if disks && init.shutdown.is_none() && init.state.should_retry() {
-        Boot::new(LATE_DISK_PHASES).advance(init);
+        Boot::new(LATE_PHASES).advance(init);
+    } else if disks && init.shutdown.is_none() && init.state.is_mounted() {
+        // It may be one of `machine.disks`. What is still missing was said at the boot.
+        let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
+        disks.for_each(|disk| drop(storage::mount(disk)));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use podium_init::protocol::{Event, Reply, Request};
 
+use crate::configure;
 use crate::init::Init;
 
 pub(super) fn serve(init: &mut Init, token: u64) {
@@ -15,6 +16,7 @@ pub(super) fn serve(init: &mut Init, token: u64) {
             control.subscribe(token);
             control.notify(token, &Event::Network(init.network.status.clone()));
             control.notify(token, &Event::Slots(init.boots.status().clone()));
+            control.notify(token, &Event::Config(init.config.status().clone()));
         }
     }
 }
@@ -32,9 +34,16 @@ fn answer(init: &mut Init, request: Request) -> Reply {
             Reply::Accepted
         }
         Request::Subscribe => Reply::Accepted,
-        Request::BootSlot { version, grace } => match init.boot_slot(version, grace) {
-            Ok(()) => Reply::Accepted,
-            Err(reason) => Reply::Refused { reason },
-        },
+        Request::BootSlot { version, grace } => accepted(init.boot_slot(version, grace)),
+        Request::GetConfigText => Reply::Text(init.config.text().unwrap_or_default().to_owned()),
+        Request::Configure { text, limit, dry_run } => configure::take(init, text, limit, dry_run)
+            .map_or_else(|reason| Reply::Refused { reason }, Reply::Plan),
+        Request::KeepConfig { digest } => accepted(configure::keep(init, &digest)),
+        Request::Unlock { secret, dry_run } => accepted(configure::unlock(init, secret, dry_run)),
+        Request::Reset(wipe) => accepted(init.reset(wipe)),
     }
+}
+
+fn accepted(done: Result<(), String>) -> Reply {
+    done.map_or_else(|reason| Reply::Refused { reason }, |()| Reply::Accepted)
 }

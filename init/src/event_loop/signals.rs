@@ -8,10 +8,13 @@ use nix::unistd::Pid;
 use podium_init::protocol::ShutdownKind;
 
 use super::GRACE;
+use crate::configure;
 use crate::console::warn;
 use crate::init::Init;
 use crate::shutdown;
 use crate::trial;
+
+const SUCCESS: &str = "exit code 0";
 
 /// From now on the signals that PID 1 handles come as a descriptor, and none is lost until that is read.
 pub(crate) fn block_signals() -> Option<SignalFd> {
@@ -61,7 +64,7 @@ fn reap(init: &mut Init) {
 fn exited(init: &mut Init, pid: Pid, how: String) {
     let Ok(pid) = u32::try_from(pid.as_raw()) else { return };
     if init.node.pid() == Some(pid) {
-        if init.shutdown.is_none() {
+        if init.shutdown.is_none() && !init.node.is_replaced() {
             warn(&format!("the node ended ({how}); it will be started again"));
         }
         init.node.exited(pid, how);
@@ -71,5 +74,7 @@ fn exited(init: &mut Init, pid: Pid, how: String) {
         init.network.exited(pid);
     } else if init.recorder.pid() == Some(pid) {
         init.recorder.exited(pid);
+    } else if init.installer.pid() == Some(pid) {
+        configure::installed(init, how == SUCCESS);
     }
 }

@@ -10,6 +10,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
+use podium_init::hardware::matches;
 use serde::{Deserialize, Serialize};
 
 /// A list of modules that are loaded by name, by when they are needed; the words of the index.
@@ -29,10 +30,18 @@ pub(crate) enum ModuleList {
     SoftGuard,
     /// Before variables of the firmware are mounted.
     Variables,
+    /// Before a medium is mounted.
+    Medium,
+    /// Before an encrypted STATE is opened.
+    Encryption,
 }
 
 /// Buses whose devices are looked at.
-const BUSES: &[&str] = &["pci", "virtio", "acpi", "vmbus", "xen", "scsi"];
+const BUSES: &[&str] = &["pci", "virtio", "acpi", "vmbus", "xen", "scsi", "platform", "usb"];
+/// The processor is on none.
+const PROCESSOR: &str = "/sys/devices/system/cpu/modalias";
+/// `MODULE_INIT_COMPRESSED_FILE` of linux/module.h.
+const COMPRESSED: i32 = 4;
 
 /// What the image knows about its modules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,6 +74,8 @@ impl Index {
                         "guard" => ModuleList::Guard,
                         "softguard" => ModuleList::SoftGuard,
                         "variables" => ModuleList::Variables,
+                        "medium" => ModuleList::Medium,
+                        "encryption" => ModuleList::Encryption,
                         _ => continue,
                     };
                     index.listed.push((list, name));
@@ -150,7 +161,13 @@ impl ModuleLoader {
         names.iter().filter_map(|name| self.load(name).err()).collect()
     }
 
-    fn load(&mut self, name: &str) -> Result<(), LoadError> {
+    /// Whether the image has it, as a module or in its kernel.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.index.dependencies.contains_key(name) || Path::new("/sys/module").join(name).exists()
+    }
+
+    /// Loads one, behind what it needs.
+    pub(crate) fn load(&mut self, name: &str) -> Result<(), LoadError> {
         if self.done.contains(name) {
             return Ok(());
         }
@@ -166,7 +183,13 @@ impl ModuleLoader {
     }
 
     fn insert(&self, module: &str) -> io::Result<()> {
-        let path = self.folder.join(format!("{module}.ko"));
+        let packed = self.folder.join(format!("{module}.ko.xz"));
+        let (path, flags) = match packed.exists() {
+            true => (packed, COMPRESSED),
+            false => (self.folder.join(format!("{module}.ko")), 0),
+        };
+        // Left alone, it makes a bond of its own, with the name that a config is likely to want.
+        let parameters = if module == "bonding" { c"max_bonds=0" } else { c"" };
         let file = match fs::File::open(&path) {
             // Another process of ours has loaded it and deleted the file; the kernel shows those that it has.
             Err(error)
@@ -177,13 +200,13 @@ impl ModuleLoader {
             }
             opened => opened?,
         };
-        match rustix::system::finit_module(file.as_fd(), c"", 0) {
+        match rustix::system::finit_module(file.as_fd(), parameters, flags) {
             Ok(()) | Err(rustix::io::Errno::EXIST) => {
                 let _ = fs::remove_file(&path);
                 Ok(())
             }
-            // The driver found nothing to drive, which is no fault of anybody.
-            Err(rustix::io::Errno::NODEV) => Ok(()),
+            // The driver found nothing to drive, or a processor that it cannot use, which is no fault of anybody.
+            Err(rustix::io::Errno::NODEV | rustix::io::Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -197,36 +220,11 @@ fn modaliases() -> BTreeSet<String> {
         .flatten()
         .flatten();
     devices
-        .filter_map(|device| fs::read_to_string(device.path().join("modalias")).ok())
+        .map(|device| device.path().join("modalias"))
+        .chain([PROCESSOR.into()])
+        .filter_map(|file| fs::read_to_string(file).ok())
         .map(|text| text.trim().to_owned())
         .collect()
-}
-
-/// A shell glob with `*`, `?` and `[…]`, as the kernel writes them into aliases.
-fn matches(pattern: &str, text: &str) -> bool {
-    fn go(pattern: &[u8], text: &[u8]) -> bool {
-        match (pattern.split_first(), text.split_first()) {
-            (None, None) => true,
-            (Some((b'*', rest)), _) => {
-                go(rest, text) || text.split_first().is_some_and(|(_, later)| go(pattern, later))
-            }
-            (Some((b'?', rest)), Some((_, later))) => go(rest, later),
-            (Some((b'[', rest)), Some((byte, later))) => {
-                let Some(end) = rest.iter().position(|byte| *byte == b']') else { return false };
-                let (set, rest) = rest.split_at(end);
-                in_set(set, *byte) && go(rest.get(1..).unwrap_or_default(), later)
-            }
-            (Some((wanted, rest)), Some((byte, later))) => wanted == byte && go(rest, later),
-            (Some(_), None) | (None, Some(_)) => false,
-        }
-    }
-    fn in_set(set: &[u8], byte: u8) -> bool {
-        let range = set
-            .windows(3)
-            .any(|window| matches!(window, [from, b'-', to] if (*from..=*to).contains(&byte)));
-        range || set.contains(&byte)
-    }
-    go(pattern.as_bytes(), text.as_bytes())
 }
 
 #[cfg(test)]

@@ -1,6 +1,4 @@
-//! Every Ethernet link of the machine: switched on, and configured by DHCP or as the config says.
-//!
-//! Virtual links (bridges, veths, overlays) belong to the node and are left alone.
+//! The machine's links ([`super::stack`] says which): switched on, and given addresses and routes by DHCP or as the config says.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
 
-use podium_init::config::{Cidr, Network};
+use podium_init::config::{Addressing, Cidr};
 use podium_init::protocol::{LinkStatus, NetworkStatus};
 use podium_link::dhcp::message::{self, CLIENT_PORT, Outgoing, SERVER_PORT};
 use podium_link::dhcp::{Action, Client, Event, Lease};
@@ -17,7 +15,7 @@ use podium_link::packet::PacketSocket;
 use podium_link::routes::{StaticRoute, kernel_routes};
 
 use super::child::report;
-use super::{NetworkConfig, Report};
+use super::{NetworkConfig, Report, stack};
 use crate::console::chain;
 
 /// Routes of the first link win over those of the second.
@@ -37,6 +35,9 @@ pub(super) struct Links {
 struct ManagedLink {
     link: Link,
     mac: [u8; 6],
+    addressing: Addressing,
+    /// Of its routes.
+    metric: u32,
     client: Client,
     /// Only while an answer is awaited.
     socket: Option<PacketSocket>,
@@ -49,12 +50,45 @@ struct ManagedLink {
     fixed: bool,
 }
 
+impl ManagedLink {
+    fn status(&self) -> LinkStatus {
+        let fixed = self.addressing.addresses.iter().copied().filter(|_| self.fixed);
+        let addresses: Vec<Cidr> = fixed.chain(self.client.lease().map(|it| it.address)).collect();
+        let lease = if self.addressing.dhcp { self.client.describe() } else { String::new() };
+        let Link { name, mtu, carrier, .. } = self.link.clone();
+        LinkStatus { name, mac: self.mac, mtu, carrier, addresses, lease }
+    }
+
+    fn gateways(&self) -> impl Iterator<Item = IpAddr> {
+        let leased = self.client.lease().into_iter().flat_map(|lease| &lease.routes);
+        let routes = self.addressing.routes.iter().chain(leased);
+        routes.filter(|it| it.destination.prefix_length == 0).filter_map(|route| route.router)
+    }
+
+    /// Puts the fixed addresses on it, once, and the routes unless they have to wait for a lease.
+    fn fix(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+        let Addressing { addresses, routes, .. } = &self.addressing;
+        if self.fixed || addresses.is_empty() {
+            return Ok(());
+        }
+        self.fixed = true;
+        addresses.iter().try_for_each(|address| netlink.add_address(self.link.index, *address))?;
+        let routes = kernel_routes(self.link.index, self.metric, addresses, routes);
+        routes.iter().try_for_each(|route| netlink.replace_route(route))
+    }
+}
+
 impl Links {
     pub(super) fn open(config: NetworkConfig) -> Result<Self, NetlinkError> {
         let watch = LinkWatch::open()?;
         let mut netlink = Netlink::open()?;
         if let Some(lo) = netlink.link("lo")? {
             netlink.set_up(lo.index, true)?;
+        }
+        if config.is_another
+            && let Err(error) = stack::clear(&mut netlink)
+        {
+            report_error(&error);
         }
         Ok(Self { config, netlink, watch, links: BTreeMap::new(), fresh: true })
     }
@@ -87,40 +121,22 @@ impl Links {
     }
 
     pub(super) fn status(&self) -> NetworkStatus {
-        let leases = || self.links.values().filter_map(|link| link.client.lease());
+        let mut links: Vec<&ManagedLink> = self.links.values().collect();
+        links.sort_by_key(|link| link.metric);
+        let leases = || links.iter().filter_map(|link| link.client.lease());
         let mut status = NetworkStatus {
-            links: self.links.values().map(|link| self.link_status(link)).collect(),
-            gateways: leases()
-                .filter_map(|lease| {
-                    lease.routes.iter().find(|it| it.destination.prefix_length == 0)
-                })
-                .filter_map(|route| route.router)
-                .collect(),
+            links: links.iter().map(|link| link.status()).collect(),
+            gateways: links.iter().flat_map(|link| link.gateways()).collect(),
             nameservers: leases()
                 .flat_map(|lease| &lease.nameservers)
                 .map(|server| IpAddr::V4(*server))
                 .collect(),
             domain: leases().find_map(|lease| lease.domain.clone()),
         };
-        if let Network::Static { gateway, nameservers, .. } = &self.config.network
-            && self.links.values().any(|link| link.fixed)
-        {
-            status.gateways.extend(*gateway);
-            status.nameservers.extend(nameservers);
+        if !self.config.network.nameservers.is_empty() {
+            status.nameservers.clone_from(&self.config.network.nameservers);
         }
         status
-    }
-
-    fn link_status(&self, configured: &ManagedLink) -> LinkStatus {
-        let mut addresses: Vec<Cidr> =
-            configured.client.lease().map(|lease| lease.address).into_iter().collect();
-        let mut lease = configured.client.describe();
-        if let Network::Static { addresses: fixed, .. } = &self.config.network {
-            lease = String::new();
-            addresses.extend(fixed.iter().filter(|_| configured.fixed));
-        }
-        let Link { name, mtu, carrier, .. } = configured.link.clone();
-        LinkStatus { name, mac: configured.mac, mtu, carrier, addresses, lease }
     }
 
     /// The name that a DHCP server gave.
@@ -138,69 +154,53 @@ impl Links {
     }
 
     fn refresh(&mut self, now: Duration) -> Result<(), NetlinkError> {
+        let wanted = stack::build(&mut self.netlink, &self.config.network)?;
         let present = self.netlink.links()?;
-        self.links.retain(|index, _| present.iter().any(|link| link.index == *index));
-        for link in present {
-            let Some(mac) = link.mac.filter(|_| link.ethernet && link.kind.is_none()) else {
-                continue;
-            };
-            let index = link.index;
-            if !link.up
-                && let Err(error) = self.netlink.set_up(index, true)
-            {
+        self.links.retain(|index, _| wanted.iter().any(|(wanted, _)| wanted == index));
+        for (metric, (index, addressing)) in (FIRST_METRIC..).zip(wanted) {
+            let Some(link) = present.iter().find(|link| link.index == index) else { continue };
+            if let Err(error) = self.manage(link, addressing, metric, now) {
                 report_error(&error);
-            }
-            let (carrier, known) = (link.carrier, self.links.contains_key(&index));
-            let seed = mac.iter().fold(self.config.seed ^ u64::from(index), |seed, byte| {
-                seed << 8 ^ seed >> 56 ^ u64::from(*byte)
-            });
-            let configured = self.links.entry(index).or_insert_with(|| ManagedLink {
-                link: link.clone(),
-                mac,
-                client: Client::new(seed),
-                socket: None,
-                renewing: None,
-                routes: Vec::new(),
-                fixed: false,
-            });
-            let had_carrier = known && configured.link.carrier;
-            configured.link = link;
-            match self.config.network.clone() {
-                Network::Dhcp if carrier && !had_carrier => {
-                    self.step_client(index, now, Event::LinkUp);
-                }
-                Network::Dhcp if !carrier && had_carrier => {
-                    self.step_client(index, now, Event::LinkDown);
-                }
-                Network::Dhcp => {}
-                Network::Static { link, addresses, gateway, .. } => {
-                    self.add_fixed_addresses(index, link.as_deref(), &addresses, gateway)?;
-                }
             }
         }
         Ok(())
     }
 
-    /// Puts the fixed addresses on the link that they are for.
-    fn add_fixed_addresses(
+    fn manage(
         &mut self,
-        index: u32,
-        wanted: Option<&str>,
-        addresses: &[Cidr],
-        gateway: Option<IpAddr>,
+        link: &Link,
+        addressing: Addressing,
+        metric: u32,
+        now: Duration,
     ) -> Result<(), NetlinkError> {
-        let taken = self.links.values().any(|link| link.fixed);
-        let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
-        if taken || wanted.is_some_and(|wanted| wanted != configured.link.name) {
-            return Ok(());
+        let (index, Some(mac)) = (link.index, link.mac) else { return Ok(()) };
+        if !link.up {
+            self.netlink.set_up(index, true)?;
         }
-        configured.fixed = true;
-        for address in addresses {
-            self.netlink.add_address(index, *address)?;
+        let had_carrier = self.links.get(&index).is_some_and(|known| known.link.carrier);
+        let seed = mac.iter().fold(self.config.seed ^ u64::from(index), |seed, byte| {
+            seed << 8 ^ seed >> 56 ^ u64::from(*byte)
+        });
+        let configured = self.links.entry(index).or_insert_with(|| ManagedLink {
+            link: link.clone(),
+            mac,
+            addressing,
+            metric,
+            client: Client::new(seed),
+            socket: None,
+            renewing: None,
+            routes: Vec::new(),
+            fixed: false,
+        });
+        // A bond takes the address of its first port.
+        (configured.link, configured.mac) = (link.clone(), mac);
+        let (asks, fixed) = (configured.addressing.dhcp, configured.fix(&mut self.netlink));
+        match (had_carrier, link.carrier) {
+            (false, true) if asks => self.step_client(index, now, Event::LinkUp),
+            (true, false) if asks => self.step_client(index, now, Event::LinkDown),
+            _ => {}
         }
-        let wanted: Vec<_> = gateway.map(StaticRoute::default_through).into_iter().collect();
-        let routes = kernel_routes(index, FIRST_METRIC, addresses, &wanted);
-        routes.iter().try_for_each(|route| self.netlink.replace_route(route))
+        fixed
     }
 
     fn receive(&mut self, index: u32, now: Duration) {
@@ -281,11 +281,10 @@ impl Links {
     }
 
     fn configure(&mut self, index: u32, lease: &Lease) -> Result<(), NetlinkError> {
-        let Some(rank) = self.links.keys().position(|other| *other == index) else { return Ok(()) };
-        let metric = FIRST_METRIC + u32::try_from(rank).unwrap_or_default();
         let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
-        let mtu = configured.link.mtu;
-        if let Some(wanted) = lease.mtu.map(u32::from).filter(|wanted| *wanted != mtu) {
+        let (mtu, metric) = (configured.link.mtu, configured.metric);
+        let wanted = configured.addressing.mtu.or(lease.mtu.map(u32::from));
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != mtu) {
             self.netlink.set_mtu(index, wanted)?;
         }
         self.netlink.add_address(index, lease.address)?;
@@ -296,7 +295,8 @@ impl Links {
                     && own.prefix_length <= it.destination.prefix_length
             })
         };
-        let wanted: Vec<_> = lease.routes.iter().copied().filter(|it| !is_ours(it)).collect();
+        let leased = lease.routes.iter().filter(|it| !is_ours(it));
+        let wanted: Vec<_> = leased.chain(&configured.addressing.routes).copied().collect();
         let routes = kernel_routes(index, metric, &[lease.address], &wanted);
         let before = std::mem::replace(&mut configured.routes, routes.clone());
         // The kernel has dropped those of an address that went; a renewal may bring others for the same one.

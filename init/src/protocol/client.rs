@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::frame::{self, FrameError, Inbox};
-use super::{Event, NodeReport, Reply, Request, ShutdownKind, Status};
+use super::{Event, NodeReport, Plan, Reply, Request, ShutdownKind, Status};
 use crate::config::MachineConfig;
 use crate::os_image::OsVersion;
 
@@ -72,7 +72,7 @@ impl Client {
         self.stream.write_all(&frame::encode(request)?).map_err(ClientError::Io)?;
         match receive(&mut self.stream, &mut self.inbox)? {
             Reply::Refused { reason } => Err(ClientError::Refused(reason)),
-            reply @ (Reply::Status(_) | Reply::Config(_) | Reply::Accepted) => Ok(reply),
+            reply => Ok(reply),
         }
     }
 
@@ -83,9 +83,7 @@ impl Client {
     pub fn status(&mut self) -> Result<Status, ClientError> {
         match self.call(&Request::GetStatus)? {
             Reply::Status(status) => Ok(*status),
-            Reply::Config(_) | Reply::Accepted | Reply::Refused { .. } => {
-                Err(ClientError::Unexpected)
-            }
+            _ => Err(ClientError::Unexpected),
         }
     }
 
@@ -96,9 +94,34 @@ impl Client {
     pub fn config(&mut self) -> Result<Option<MachineConfig>, ClientError> {
         match self.call(&Request::GetConfig)? {
             Reply::Config(config) => Ok(config.map(|config| *config)),
-            Reply::Status(_) | Reply::Accepted | Reply::Refused { .. } => {
-                Err(ClientError::Unexpected)
-            }
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    /// The same as it was written.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn config_text(&mut self) -> Result<String, ClientError> {
+        match self.call(&Request::GetConfigText)? {
+            Reply::Text(text) => Ok(text),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    /// See [`Request::Configure`].
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn configure(
+        &mut self,
+        text: String,
+        limit: Duration,
+        dry_run: bool,
+    ) -> Result<Plan, ClientError> {
+        match self.call(&Request::Configure { text, limit, dry_run })? {
+            Reply::Plan(plan) => Ok(plan),
+            _ => Err(ClientError::Unexpected),
         }
     }
 
@@ -136,11 +159,8 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub fn subscribe(mut self) -> Result<Events, ClientError> {
-        match self.call(&Request::Subscribe)? {
-            Reply::Accepted => {}
-            Reply::Status(_) | Reply::Config(_) | Reply::Refused { .. } => {
-                return Err(ClientError::Unexpected);
-            }
+        if self.call(&Request::Subscribe)? != Reply::Accepted {
+            return Err(ClientError::Unexpected);
         }
         self.stream.set_read_timeout(None).map_err(ClientError::Io)?;
         Ok(Events { stream: self.stream, inbox: self.inbox })

@@ -1,7 +1,10 @@
 //! Kernel parameters, as sysctl(8) sets them.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+
+const FOLDER: &str = "/proc/sys";
 
 /// A file in `/proc/sys` and what is written to it.
 struct Sysctl(&'static str, &'static str);
@@ -49,8 +52,37 @@ pub(crate) struct Applied {
 pub(crate) fn apply() -> Applied {
     let missing: Vec<&str> = SYSCTLS
         .iter()
-        .filter(|Sysctl(name, value)| fs::write(Path::new("/proc/sys").join(name), value).is_err())
+        .filter(|Sysctl(name, value)| fs::write(Path::new(FOLDER).join(name), value).is_err())
         .map(|Sysctl(name, _)| *name)
         .collect();
     Applied { set: SYSCTLS.len() - missing.len(), missing }
+}
+
+/// Whether this kernel has a parameter, by its file.
+pub(crate) fn exists(name: &str) -> bool {
+    Path::new(FOLDER).join(name).is_file()
+}
+
+/// The parameters that a config has set, with what they were before.
+#[derive(Debug, Default)]
+pub(crate) struct Tuning(BTreeMap<String, String>);
+
+impl Tuning {
+    /// Sets these, and puts back those that are not among them any more. Says which the kernel has refused.
+    pub(crate) fn set(&mut self, wanted: &BTreeMap<String, String>) -> Vec<String> {
+        let file = |name: &str| Path::new(FOLDER).join(name);
+        for (name, before) in self.0.extract_if(.., |name, _| !wanted.contains_key(name)) {
+            let _ = fs::write(file(&name), before);
+        }
+        let mut refused = Vec::new();
+        for (name, value) in wanted {
+            let set = fs::read_to_string(file(name)).and_then(|before| {
+                self.0.entry(name.clone()).or_insert(before);
+                fs::write(file(name), format!("{value}\n"))
+            });
+            let name = name.replace('/', ".");
+            refused.extend(set.err().map(|error| format!("machine.sysctls.{name}: {error}")));
+        }
+        refused
+    }
 }

@@ -1,4 +1,4 @@
-//! What is asked of the machines themselves: what they said, how they are, and to take a new image of the operating system. The API
+//! What is asked of the machines themselves: what they said, how they are, and to take a new image or config. The API
 //! asks, the node answers for its own machine and passes the question on to others.
 
 use std::io;
@@ -42,6 +42,49 @@ pub trait MachineStreams: Send + Sync {
         bytes: u64,
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>>;
+
+    /// `machines/<name>/config` and `reset`. 400 with the machine's reason for what it does not do.
+    fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>>;
+}
+
+/// What an administrator wants of a machine. The order of variants and fields is a format between machines.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// Its config with all secrets, and what it does not reach by it.
+    ShowConfig,
+    /// To run with another config for a while. The answer has the fields that differ.
+    TryConfig {
+        /// YAML.
+        text: String,
+        /// After so long it goes back, unless it is told to keep it.
+        seconds: u32,
+        /// Only to say whether it would.
+        dry_run: bool,
+    },
+    /// To keep the config that it tries.
+    KeepConfig {
+        /// Which, as the answer to [`Order::TryConfig`] has called it.
+        digest: String,
+    },
+    /// To forget something, and to reboot.
+    Reset {
+        /// `images`, `state` or `all`.
+        what: String,
+    },
+}
+
+impl std::fmt::Debug for Order {
+    /// Without the config, which has secrets.
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::ShowConfig => write!(out, "show"),
+            Self::TryConfig { text, seconds, dry_run } => {
+                write!(out, "try {} bytes for {seconds} s, dry: {dry_run}", text.len())
+            }
+            Self::KeepConfig { digest } => write!(out, "keep {digest}"),
+            Self::Reset { what } => write!(out, "reset {what}"),
+        }
+    }
 }
 
 /// An image, as it comes.

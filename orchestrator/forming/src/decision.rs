@@ -161,7 +161,7 @@ impl Standing {
 pub struct Hello {
     /// Who speaks.
     pub machine: MachineIdentity,
-    /// How many machines its config expects.
+    /// How many machines its config expects; none if it only joins what others have formed.
     pub expect: u32,
     /// How it stands.
     pub standing: Standing,
@@ -410,6 +410,11 @@ impl<'a> Situation<'a> {
         if hosts.is_empty() { through } else { hosts }
     }
 
+    /// Those that are seen and may be among the first of a cluster.
+    fn founders(&self) -> impl Iterator<Item = (Fingerprint, &Hello)> {
+        self.seen().filter(|(_, hello)| hello.expect > 0)
+    }
+
     /// The lowest free keys, this machine's among them, if it may form a cluster now: it is free, hears of no cluster and
     /// of none that is being made with it, and there are enough. Machines of one name cannot be in one cluster.
     fn choice(&self) -> Option<BTreeSet<Fingerprint>> {
@@ -422,7 +427,7 @@ impl<'a> Situation<'a> {
             return None;
         }
         let named = |key: &Fingerprint| self.only.is_none_or(|only| only.contains(key));
-        let free = self.seen().filter(|(key, hello)| hello.standing.is_free() && named(key));
+        let free = self.founders().filter(|(key, hello)| hello.standing.is_free() && named(key));
         let mut names: BTreeMap<Fingerprint, &str> =
             free.map(|(key, hello)| (key, hello.machine.name.as_str())).collect();
         names.insert(me, &self.me.name);

@@ -64,6 +64,8 @@ pub(crate) struct Meeting {
     pub(crate) name: String,
     /// The cluster's token.
     pub(crate) token: Vec<u8>,
+    /// That of its voters, if this machine has it.
+    pub(crate) voter_token: Option<Vec<u8>>,
     /// Where to listen.
     pub(crate) listen: SocketAddr,
     /// This machine's addresses, as they change.
@@ -181,6 +183,7 @@ impl Opened {
         let config = PeerConfig {
             key: identity.key.clone(),
             token: meeting.token,
+            voter_token: meeting.voter_token,
             listen: meeting.listen,
             addresses: meeting.addresses.borrow().clone(),
             listed: meeting.listed,
@@ -252,7 +255,7 @@ pub(crate) async fn open_store(
 ) -> anyhow::Result<Arc<Store<TokioRuntime>>> {
     let mut settings = StoreConfig::new(member);
     // Alone, nobody else can lead: there is nothing to be patient for. Who was alone once may have met others since.
-    if options.expect > 1 || !read_hints(&options.identity().join(HINTS)).is_empty() {
+    if options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty() {
         let factor = options.factor.max(1);
         settings.timings.heartbeat *= factor;
         settings.timings.election_min *= factor;

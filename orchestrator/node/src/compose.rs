@@ -1,6 +1,7 @@
 //! Putting a node together, in the order in which its parts need each other.
 
 mod membership;
+mod netboot;
 mod ranges;
 mod recorder;
 mod reporter;
@@ -44,6 +45,7 @@ use crate::heartbeat::{Board, Heart, KnownVoters};
 use crate::images::{ImageCollection, LocalImages, Neighbourhood};
 use crate::init_events::{self, InitEvents};
 use crate::lead::Here;
+use crate::machines::orders;
 use crate::manifests;
 use crate::name;
 use crate::network::{Network, SharedDataplane};
@@ -53,7 +55,7 @@ use crate::pod_certificates::PodCertificates;
 use crate::prover::Prover;
 use crate::recovery::Recoverer;
 use crate::references::Replica;
-use crate::register::Registration;
+use crate::register::{Marks, Registration};
 use crate::services::{self, Catalogue, ThisNode};
 use crate::sessions::Sessions;
 use crate::signer::{self, Signer};
@@ -61,6 +63,7 @@ use crate::sinks::{Events, Statuses};
 use crate::streams::local::Streams;
 use crate::streams::proxy::PodStreamProxy;
 use crate::tokens::PodTokens;
+use crate::web;
 use crate::withdrawal::Progress;
 use crate::worker::{self, NodeService};
 use crate::workload;
@@ -72,6 +75,8 @@ use reporter::Said;
 const STATE: &str = "/var/lib/podium";
 /// The API's port on every node.
 const API_PORT: u16 = 6443;
+/// The public authorities and those of the config, if it has any.
+const AUTHORITIES: &str = "/run/podium/authorities.pem";
 const DOMAIN: &str = "cluster.local";
 /// What pods' links start from, less what the overlay adds; they follow the machine's link when it is looked at.
 const ETHERNET_MTU_BYTES: u32 = 1500;
@@ -155,6 +160,7 @@ async fn enter(
     let meeting = Meeting {
         name: name.clone(),
         token: config.cluster.token.as_bytes().to_vec(),
+        voter_token: config.cluster.voter_token.as_ref().map(|it| it.as_bytes().to_vec()),
         listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
         addresses: machine.addresses.clone(),
         listed: config.cluster.peers.clone(),
@@ -294,6 +300,8 @@ impl Parts {
         tokio::spawn(serve_names(self.ranges.dns, zone, self.machine.nameservers.clone()));
         // Nobody else sets it.
         let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay)?);
+        let _ = self.checkup.directory.set(self.directory.clone());
+        self.start_netboot();
         let board = self.start_heart(&registered, progress);
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
         let (copies, machine) = self.start_recorder(Arc::clone(&os), agent.clone());
@@ -433,8 +441,15 @@ impl Parts {
             (registry.host.clone(), podium_images::Registry { mirrors: mirrors.collect() })
         });
         let registries: BTreeMap<_, _> = registries.collect();
-        let config = podium_images::Config { registries, ..podium_images::Config::default() };
-        Images::open(Path::new(STATE).join("images"), config).context("open the images")
+        let mut config = podium_images::Config { registries, ..podium_images::Config::default() };
+        if let Some(own) = &self.config.machine.certificates {
+            config.authorities = AUTHORITIES.into();
+            std::fs::write(AUTHORITIES, web::authorities(Some(own))).context(AUTHORITIES)?;
+        }
+        let folder = Path::new(STATE).join("images");
+        orders::forget_images(&folder, &self.machine_status.boot_id)
+            .context("forget the images")?;
+        Images::open(folder, config).context("open the images")
     }
 
     async fn start_agent(&self, images: Images, progress: Arc<Progress>) -> anyhow::Result<Agent> {
@@ -520,6 +535,8 @@ impl Parts {
             addresses: self.machine.addresses.clone(),
             overlay: Published::new(&self.overlay),
             os: os.status(),
+            marks: Marks::of(&self.config.machine),
+            config_stays: self.machine.config_stays.clone(),
         }
     }
 

@@ -62,7 +62,7 @@ fn mark(known: &mut Directory, voters: &Keys) {
 fn learn(known: &mut Directory, news: &News) {
     let mut one = |key: &str, value: Option<&[u8]>| {
         let Some(key) = ObjectKey::parse(key) else { return };
-        match value.and_then(|value| serde_json::from_slice::<Machine>(value).ok()) {
+        match value.and_then(member) {
             Some(machine) => known.insert(key.name, entry(&machine)),
             None => known.remove(&key.name),
         };
@@ -84,9 +84,14 @@ fn learn(known: &mut Directory, news: &News) {
 }
 
 fn learn_record(known: &mut Directory, key: &str, value: &[u8]) {
-    if let (Some(key), Ok(machine)) = (ObjectKey::parse(key), serde_json::from_slice(value)) {
+    if let (Some(key), Some(machine)) = (ObjectKey::parse(key), member(value)) {
         known.insert(key.name, entry(&machine));
     }
+}
+
+/// Who waits for approval is none, and has chosen its name itself.
+fn member(value: &[u8]) -> Option<Machine> {
+    serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.waits())
 }
 
 /// Whoever was expelled is nobody: it is known by no key.

@@ -24,12 +24,16 @@ pub(crate) struct Enroller {
 }
 
 impl JoinHandler for Enroller {
-    fn join(&self, machine: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(
+        &self,
+        machine: MachineIdentity,
+        may_vote: bool,
+    ) -> BoxFuture<'_, Result<Joined, String>> {
         Box::pin(async move {
             let client: SharedClient = Arc::new(Voter::new(self.pipeline.clone(), &machine.name));
             let name = machine.name.clone();
             let key = machine.public_key;
-            let enrolment = Enrolment { name: machine.name, key, voter: false, may_vote: true };
+            let enrolment = Enrolment { name: machine.name, key, voter: false, may_vote };
             let pods = enrolment.attempt(&client).await.map_err(|error| {
                 tracing::warn!(%name, "a machine got no place: {error}");
                 error.to_string()

@@ -39,7 +39,11 @@ pub(crate) trait NodeSessions: Send + Sync {
 /// Takes machines into the cluster.
 pub(crate) trait JoinHandler: Send + Sync {
     /// Takes in this machine, whose key was proven; the error says why it does not.
-    fn join(&self, machine: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>>;
+    fn join(
+        &self,
+        machine: MachineIdentity,
+        may_vote: bool,
+    ) -> BoxFuture<'_, Result<Joined, String>>;
 }
 
 /// What a node stands on.
@@ -355,10 +359,14 @@ impl Services for Formation {
         Box::pin(self.former.narrow(only))
     }
 
-    fn join(&self, machine: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(
+        &self,
+        machine: MachineIdentity,
+        may_vote: bool,
+    ) -> BoxFuture<'_, Result<Joined, String>> {
         Box::pin(async move {
             match self.join_handler.get() {
-                Some(join_handler) => join_handler.join(machine).await,
+                Some(join_handler) => join_handler.join(machine, may_vote).await,
                 None => Err("this machine gives no places; ask a voter".to_owned()),
             }
         })

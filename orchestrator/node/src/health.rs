@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use crate::directory::Directory;
 use crate::withdrawal::Progress;
 use crate::worker::NO_VOTER;
 
@@ -81,6 +82,8 @@ pub(crate) struct Checkup {
     pub(crate) store: OnceLock<Arc<Store<TokioRuntime>>>,
     /// When all parts run.
     pub(crate) parts: OnceLock<Parts>,
+    /// The cluster's machines, from then on.
+    pub(crate) directory: OnceLock<watch::Receiver<Directory>>,
 }
 
 /// The parts of a node, for who looks at them.

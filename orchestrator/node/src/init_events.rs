@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use podium_init::config::MachineConfig;
 use podium_init::os_image::OsVersion;
-use podium_init::protocol::{Client, Event, NodeReport, Request, SOCKET, SlotsStatus, Status};
+use podium_init::protocol::{
+    Client, ClientError, Event, NodeReport, Request, SOCKET, SlotsStatus, Status,
+};
 use tokio::sync::watch;
 
 /// What PID 1 tells while the node runs.
@@ -20,6 +22,8 @@ pub(crate) struct InitEvents {
     pub(crate) ending: watch::Receiver<Option<Duration>>,
     /// The machine's slots, as PID 1 knows them.
     pub(crate) slots: watch::Receiver<SlotsStatus>,
+    /// Whether the config stays: it is not on trial.
+    pub(crate) config_stays: watch::Receiver<bool>,
 }
 
 /// Asks PID 1 for its config and status, once.
@@ -45,6 +49,7 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
     let (nameservers_tx, nameservers) = watch::channel(Vec::new());
     let (ending_tx, ending) = watch::channel(None);
     let (slots_tx, slots) = watch::channel(SlotsStatus::default());
+    let (stays_tx, config_stays) = watch::channel(false);
     std::thread::Builder::new().name("machine".to_owned()).spawn(move || {
         loop {
             match events.wait() {
@@ -65,6 +70,9 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
                 Ok(Event::Slots(status)) => {
                     slots_tx.send_if_modified(|known| replace(known, status));
                 }
+                Ok(Event::Config(status)) => {
+                    stays_tx.send_if_modified(|known| replace(known, !status.on_trial));
+                }
                 Ok(Event::ClockSet(_)) => {}
                 Err(error) => {
                     // PID 1 never dies before the machine does; there is nothing that the node could do about it.
@@ -74,7 +82,7 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
             }
         }
     })?;
-    Ok(InitEvents { addresses, nameservers, ending, slots })
+    Ok(InitEvents { addresses, nameservers, ending, slots, config_stays })
 }
 
 /// Tells PID 1, and so the console, how the node is.
@@ -89,6 +97,17 @@ pub(crate) async fn report(report: NodeReport) {
 pub(crate) async fn boot_slot(version: OsVersion, grace: Duration) -> anyhow::Result<()> {
     let request = Request::BootSlot { version, grace };
     blocking(move || Ok(Client::connect(SOCKET)?.call(&request).map(drop)?)).await
+}
+
+/// Asks PID 1 for anything. The error is its reason, in its own words.
+pub(crate) async fn ask<T: Send + 'static>(
+    question: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
+) -> anyhow::Result<T> {
+    blocking(|| match question(&mut Client::connect(SOCKET)?) {
+        Err(ClientError::Refused(reason)) => bail!(reason),
+        answer => Ok(answer?),
+    })
+    .await
 }
 
 /// IPv6 link-local (RFC 4291, 2.5.6) and IPv4 link-local (RFC 3927) addresses identify nothing beyond one cable.

@@ -1,9 +1,11 @@
-//! What is asked of machines beside their objects, for the API: what they have said, how they are, and to take an image.
+//! What is asked of machines beside their objects, for the API: what they have said, how they are, and to take an image or a config.
 //!
 //! A voter's API asks [`Machines`], which turns to this machine ([`local`]) or to another, over `podium-streams/1`
 //! ([`crate::streams`]). The words of a machine that does not answer are asked of those who keep them ([`crate::last_words`]).
 
 pub(crate) mod local;
+pub(crate) mod orders;
+mod reach;
 
 use std::future::ready;
 use std::io;
@@ -14,7 +16,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody, MachineStreams};
+use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
 use podium_peer::{Peers, Protocol};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::{Depth, Summary};
@@ -100,6 +102,15 @@ impl MachineStreams for Machines {
                 return self.local.report(machine).await;
             }
             remote::machine_report(self.open(machine).await?, machine).await
+        })
+    }
+
+    fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.order(machine, order).await;
+            }
+            remote::machine_order(self.open(machine).await?, machine, order).await
         })
     }
 

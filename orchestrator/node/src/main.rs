@@ -15,7 +15,10 @@
 //!                        ├─► overlay: the way to other nodes' pods
 //!                        └─► workload: this node's pods ─► agent ─► shims
 //!  last_words ── what this machine says, to two others ── machines: all of it, for the API
+//!  netboot ── the image for blank machines, and the cluster's secrets for those that are approved
 //! ```
+//!
+//! As `node maintenance` it is none of this yet, and waits for a config or for the key of STATE ([`maintenance`]).
 //!
 //! Crash-only: this process may be killed at any instruction. What it needs again is in the store, in STATE, in the shims
 //! and in the kernel; PID 1 starts it anew.
@@ -41,8 +44,10 @@ mod last_words;
 mod lead;
 mod lending;
 mod machines;
+mod maintenance;
 mod manifests;
 mod name;
+mod netboot;
 mod network;
 mod os;
 mod overlay;
@@ -59,6 +64,7 @@ mod sinks;
 mod streams;
 mod tokens;
 mod voters;
+mod web;
 mod withdrawal;
 mod worker;
 mod workload;
@@ -99,7 +105,10 @@ fn main() -> ExitCode {
         .enable_all()
         .build();
     let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
-        let ended = runtime.block_on(compose::run());
+        let ended = match std::env::args().nth(1).as_deref() {
+            Some("maintenance") => runtime.block_on(maintenance::run()),
+            Some(_) | None => runtime.block_on(compose::run()),
+        };
         // Dropping it would wait for whatever still blocks; what must be on the disk is there.
         runtime.shutdown_background();
         ended

@@ -3,6 +3,8 @@
 //! Nothing here beats: heartbeats never enter the log. The objects are written when they differ from the truth, and the
 //! Ready condition says what the parts of this process say.
 
+mod marks;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -24,6 +26,8 @@ use crate::overlay::Published;
 use crate::sinks;
 use crate::tokens;
 use podium_api::client::{Refusal, SharedClient};
+
+pub(crate) use marks::Marks;
 
 /// Facts change seldom (images, pressure); looking is cheap.
 const LOOK: Duration = Duration::from_secs(10);
@@ -98,6 +102,9 @@ pub(crate) struct Registration {
     pub(crate) overlay: Published,
     /// What is in the machine's slots, and how far it is with the version that it should have.
     pub(crate) os: watch::Receiver<OsStatus>,
+    /// What its hardware and its config say of the Node. A taint cannot be taken back, so they wait until the config stays.
+    pub(crate) marks: Marks,
+    pub(crate) config_stays: watch::Receiver<bool>,
 }
 
 impl Registration {
@@ -122,6 +129,7 @@ impl Registration {
                 () = tokio::time::sleep(wait) => {}
                 Ok(()) = self.addresses.changed() => {}
                 Ok(()) = self.os.changed() => {}
+                Ok(()) = self.config_stays.changed() => {}
             }
         }
     }
@@ -145,6 +153,8 @@ impl Registration {
         let node = ObjectKey::new(resources::NODES, "", self.name.clone());
         let mut want = self.node(facts, &addresses);
         self.ensure(&node, &want).await?;
+        // Before it is Ready, and gets pods that its taints are to keep away.
+        self.mark(&node).await?;
         self.keep_times(&node, &mut want).await?;
         self.update_status(&node, want["status"].take()).await?;
         let machine = ObjectKey::new(resources::MACHINES, "", self.name.clone());
@@ -153,6 +163,21 @@ impl Registration {
         self.keep_times(&machine, &mut want).await?;
         self.publish(&machine, &addresses).await?;
         self.update_status(&machine, want["status"].take()).await
+    }
+
+    async fn mark(&self, key: &ObjectKey) -> Result<(), Refusal> {
+        let Some(mut node) = self.client.get(key).await? else { return Ok(()) };
+        if !*self.config_stays.borrow() || !self.marks.put_on(&mut node) {
+            return Ok(());
+        }
+        let step = Step::Update { key: key.clone(), subresource: None, object: node };
+        match self.client.call(step).await {
+            Err(refusal) if refusal.is("Forbidden") || refusal.is("Invalid") => {
+                tracing::warn!("the node has not its labels and taints: {refusal}");
+                Ok(())
+            }
+            done => done.map(drop),
+        }
     }
 
     /// Says in the Machine's spec how others reach this node's pods, if it does not say so.

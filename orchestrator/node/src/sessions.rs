@@ -94,7 +94,7 @@ fn purpose(
         Protocol::Image => node().map(|_| Purpose::Image),
         Protocol::Record => Ok(Purpose::Words { node: node()? }),
         // The peers' own.
-        Protocol::Meet | Protocol::Store => Err(Refused::Another),
+        Protocol::Meet | Protocol::Store | Protocol::Setup => Err(Refused::Another),
     }
 }
 

@@ -10,6 +10,8 @@
 //!   ├─ podium-node/1    nodes only: what a node and a voter say to each other
 //!   ├─ podium-streams/1 nodes only: one stream of a pod each
 //!   └─ podium-beat/1    nodes only: that a node lives
+//!
+//!  TCP 6445, on a machine that is in no cluster: podium-setup/1, for whoever knows its fingerprint ── setup
 //! ```
 //!
 //! - An identity is a key. TLS carries it raw (RFC 7250): there are no certificates, so no dates and no names that could be
@@ -37,6 +39,7 @@ mod pace;
 mod peers;
 mod pinned;
 mod proof;
+pub mod setup;
 mod tls;
 
 pub use identity::{IdentityError, NodeKey};

@@ -132,6 +132,7 @@ async fn serve(
     match secured.protocol {
         Protocol::Meet => meet::serve(shared, secured, identified).await,
         Protocol::Store => link::serve(shared, secured, identified).await,
+        Protocol::Setup => {}
         protocol @ (Protocol::Node
         | Protocol::Streams
         | Protocol::Beat

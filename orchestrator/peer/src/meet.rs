@@ -54,6 +54,8 @@ pub(crate) enum RequestV1 {
     Join(MachineIdentity),
     /// An operator's, see `operator`.
     Narrow(BTreeSet<Fingerprint>),
+    /// A [`RequestV1::Join`] of a machine that has the voters' token, with its voucher.
+    JoinToVote(MachineIdentity, [u8; 32]),
 }
 
 /// What is answered.
@@ -181,7 +183,10 @@ async fn ask(
             () = sleep(shared.pace.hello) => None,
         };
         if let Some(Command::Join(machine, answer)) = wish {
-            let request = Request::V1(RequestV1::Join(machine));
+            let request = Request::V1(match &shared.voter_token {
+                Some(token) => RequestV1::JoinToVote(machine, token.voucher(shared.me)),
+                None => RequestV1::Join(machine),
+            });
             frame::say(&mut secured.stream, &request, patience).await?;
             // A place takes some writes of the cluster.
             let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, patience * 4).await?
@@ -238,13 +243,10 @@ async fn answer(shared: &Arc<Shared>, secured: &mut Secured) -> Result<(), MeetE
                 shared.hear(secured.fingerprint, *hello, false).ok_or(MeetError::AnotherKey)?;
                 ReplyV1::Hello(Box::new(shared.hello()))
             }
-            RequestV1::Join(machine) if machine.fingerprint() != secured.fingerprint => {
-                return Err(MeetError::AnotherKey);
+            RequestV1::Join(machine) => admit(shared, secured.fingerprint, machine, None).await?,
+            RequestV1::JoinToVote(machine, voucher) => {
+                admit(shared, secured.fingerprint, machine, Some(voucher)).await?
             }
-            RequestV1::Join(machine) => match shared.services.join(machine).await {
-                Ok(joined) => ReplyV1::Joined(Box::new(joined)),
-                Err(reason) => ReplyV1::Refused(reason),
-            },
             RequestV1::Narrow(only) => match shared.services.narrow(only).await {
                 Ok(()) => ReplyV1::Accepted,
                 Err(reason) => ReplyV1::Refused(reason),
@@ -258,6 +260,30 @@ async fn answer(shared: &Arc<Shared>, secured: &mut Secured) -> Result<(), MeetE
         };
         frame::say(&mut secured.stream, &Reply::V1(reply), patience).await?;
     }
+}
+
+/// Asks for a place for the machine that has proven `key`.
+async fn admit(
+    shared: &Shared,
+    key: Fingerprint,
+    machine: MachineIdentity,
+    voucher: Option<[u8; 32]>,
+) -> Result<ReplyV1, MeetError> {
+    if machine.fingerprint() != key {
+        return Err(MeetError::AnotherKey);
+    }
+    let may_vote = match (&shared.voter_token, voucher) {
+        (None, _) => true,
+        (Some(_), None) => false,
+        (Some(token), Some(voucher)) if token.vouches(key, &voucher) => true,
+        (Some(_), Some(_)) => {
+            return Ok(ReplyV1::Refused("cluster.voterToken is not this cluster's".to_owned()));
+        }
+    };
+    Ok(match shared.services.join(machine, may_vote).await {
+        Ok(joined) => ReplyV1::Joined(Box::new(joined)),
+        Err(reason) => ReplyV1::Refused(reason),
+    })
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::link::{self, Call, Lane, PeerTransport};
 use crate::meet::{self, Command, GOSSIP_MAX, HelloFrame};
 use crate::pace::Pace;
 use crate::pinned::Pinned;
-use crate::proof::TokenKeys;
+use crate::proof::{TokenKeys, VoterToken};
 use crate::tls::{Protocol, Secured, Session, Tls};
 use crate::{discover, listen};
 
@@ -34,6 +34,8 @@ pub struct Config {
     pub key: NodeKey,
     /// The cluster's token.
     pub token: Vec<u8>,
+    /// That of its voters. A machine that has it lets only those vote that have it too.
+    pub voter_token: Option<Vec<u8>>,
     /// Where to listen. The port is also where others are expected to.
     pub listen: SocketAddr,
     /// This machine's addresses, to be told to others; see [`Peers::set_addresses`].
@@ -60,8 +62,12 @@ pub trait Services: Send + Sync {
     /// Somebody who has proven the token says that exactly these machines, this one among them, shall form a cluster.
     fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>>;
 
-    /// A machine that has proven the token and this key wants a place in the cluster as a worker. `Err` says why it gets none.
-    fn join(&self, machine: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>>;
+    /// A machine that has proven the token and this key wants a place in the cluster, and may get a vote there or not. `Err` says why it gets none.
+    fn join(
+        &self,
+        machine: MachineIdentity,
+        may_vote: bool,
+    ) -> BoxFuture<'_, Result<Joined, String>>;
 
     /// A message of a member of the store; `None` while there is no store here.
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;
@@ -135,6 +141,7 @@ pub(crate) struct Shared {
     pub(crate) name: String,
     pub(crate) tls: Tls,
     pub(crate) tokens: TokenKeys,
+    pub(crate) voter_token: Option<VoterToken>,
     pub(crate) pace: Pace,
     pub(crate) services: Arc<dyn Services>,
     pub(crate) complaints: Complaints,
@@ -186,6 +193,7 @@ impl Peers {
             name: config.hello.machine.name.clone(),
             tls: Tls::new(&config.key, pace.patience)?,
             tokens: TokenKeys::new(&config.token),
+            voter_token: config.voter_token.as_deref().map(VoterToken::new),
             pace,
             services,
             complaints: Complaints::default(),

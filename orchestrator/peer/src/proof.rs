@@ -37,6 +37,30 @@ impl TokenKeys {
     }
 }
 
+/// The secret of the machines that may vote. What is made of it names a key, and is nothing for a machine with another.
+#[derive(Clone)]
+pub(crate) struct VoterToken(hmac::Key);
+
+impl VoterToken {
+    pub(crate) fn new(token: &[u8]) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, token))
+    }
+
+    /// What shows that the machine of this key has the token.
+    pub(crate) fn voucher(&self, key: Fingerprint) -> [u8; 32] {
+        hmac::sign(&self.0, &Self::statement(key)).as_ref().try_into().unwrap_or([0; 32])
+    }
+
+    /// Whether a voucher is for the machine of this key.
+    pub(crate) fn vouches(&self, key: Fingerprint, voucher: &[u8; 32]) -> bool {
+        hmac::verify(&self.0, &Self::statement(key), voucher).is_ok()
+    }
+
+    fn statement(key: Fingerprint) -> Vec<u8> {
+        [b"podium peer 1: may vote".as_slice(), &key.0].concat()
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Client,

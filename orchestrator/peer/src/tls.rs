@@ -41,11 +41,21 @@ pub enum Protocol {
     Image,
     /// A node, and one that keeps a copy of what it and its kernel say.
     Record,
+    /// A machine that cannot be a node yet, and who helps it.
+    Setup,
 }
 
 impl Protocol {
-    const ALL: [Self; 7] =
-        [Self::Meet, Self::Store, Self::Node, Self::Streams, Self::Beat, Self::Image, Self::Record];
+    const ALL: [Self; 8] = [
+        Self::Meet,
+        Self::Store,
+        Self::Node,
+        Self::Streams,
+        Self::Beat,
+        Self::Image,
+        Self::Record,
+        Self::Setup,
+    ];
 
     fn name(self) -> &'static [u8] {
         match self {
@@ -56,6 +66,7 @@ impl Protocol {
             Self::Beat => b"podium-beat/1",
             Self::Image => b"podium-image/1",
             Self::Record => b"podium-record/1",
+            Self::Setup => b"podium-setup/1",
         }
     }
 }

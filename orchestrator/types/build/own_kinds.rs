@@ -14,6 +14,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
     let all = [
         ("Machine", machine()),
         ("MachineSpec", machine_spec()),
+        ("Newcomer", newcomer()),
         ("MachineStatus", machine_status()),
         ("BootPhase", boot_phase()),
         ("OsOrder", os_order()),
@@ -130,6 +131,20 @@ fn machine_spec() -> Value {
             "podCIDRs": list(&json!({"type": "string"}), "The ranges of pod addresses that are on this machine."),
             "voting": text("Whether it may vote in the store: Preferred, Allowed, Reserve, Denied or Expelled. No machine writes this itself."),
             "os": own("OsOrder", "Which version of Podium the machine should run. The cluster writes it, as its ClusterUpgrade says."),
+            "newcomer": own("Newcomer", "How the machine came, if the cluster has booted it over the network."),
+        }),
+    )
+}
+
+fn newcomer() -> Value {
+    object(
+        "Newcomer is a blank machine that the cluster has booted over the network.",
+        &json!({
+            "address": text("Where it waits."),
+            "fingerprint": text("The fingerprint of the key that it has until it is switched off. Its console shows the same."),
+            "hardware": text("What it says it is made of."),
+            "approved": flag("Whether it shall be given the cluster's secrets, install itself and join. Holds for this fingerprint alone."),
+            "refusal": text("Why it did not install itself, if it was approved before."),
         }),
     )
 }

@@ -147,6 +147,10 @@ pub enum Action {
     MachineReport,
     /// Puts an image of the operating system into a machine's other slot.
     MachineImage,
+    /// Tells a machine's config, has it try another, or keep that.
+    MachineConfig,
+    /// Has a machine forget what is on its disk.
+    MachineReset,
     /// Gives a person a certificate for a key.
     PersonCertificate,
 }

@@ -34,7 +34,7 @@ struct Campaign {
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 20] = [
+const CAMPAIGNS: [Campaign; 21] = [
     Campaign {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -169,8 +169,15 @@ const CAMPAIGNS: [Campaign; 20] = [
         program: Program::Example("tutorials"),
     },
     Campaign {
+        name: "metal",
+        case: "machines that are installed from media and over the network, given twenty bad configs, and booted securely",
+        round: 1,
+        share: 1,
+        program: Program::Example("metal"),
+    },
+    Campaign {
         name: "fuzz",
-        case: "a minute of libFuzzer for one of the fifteen parsers of bytes from outside, each in its turn",
+        case: "a minute of libFuzzer for one of the seventeen parsers of bytes from outside, each in its turn",
         round: 1,
         share: 2,
         program: Program::Make("fuzz"),

@@ -25,7 +25,7 @@ pub struct Target {
 }
 
 /// All of them, in the order in which a campaign takes them.
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 17] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
     Target { name: "address", read: podium_api::http::fuzz::address, seeds: seeds::addresses },
@@ -45,7 +45,24 @@ pub const TARGETS: [Target; 15] = [
     Target { name: "request", read: request, seeds: seeds::requests },
     Target { name: "OS image", read: os_image, seeds: seeds::os_images },
     Target { name: "slots", read: podium_init::slots::fuzz, seeds: seeds::slots },
+    Target { name: "firmware", read: firmware, seeds: seeds::discoveries },
+    Target { name: "file", read: file, seeds: seeds::files },
 ];
+
+/// What asks a node for something to boot.
+fn firmware(bytes: &[u8]) {
+    use podium_link::pxe::{Port, answer};
+    for port in [Port::Dhcp, Port::BootService] {
+        let _ = answer(bytes, port, [10, 0, 0, 1].into(), 80);
+    }
+}
+
+/// A request by TFTP, whose last bytes are heard once more.
+fn file(bytes: &[u8]) {
+    if let Some(mut transfer) = podium_link::tftp::Transfer::requested(bytes, 1 << 20) {
+        let _ = (transfer.due(), bytes.last_chunk::<4>().map(|last| transfer.hear(last)));
+    }
+}
 
 fn lease(bytes: &[u8]) {
     let _ = podium_link::dhcp::message::decode(MAC, bytes);

@@ -74,6 +74,15 @@ pub(crate) fn leases() -> Vec<Vec<u8>> {
     vec![frame]
 }
 
+pub(crate) fn discoveries() -> Vec<Vec<u8>> {
+    use podium_link::pxe::discovery;
+    vec![discovery(7, "PXEClient"), discovery(16, "HTTPClient")]
+}
+
+pub(crate) fn files() -> Vec<Vec<u8>> {
+    vec![b"\0\x01podium.efi\0octet\0tsize\x000\0blksize\x001468\0windowsize\x004\0".to_vec()]
+}
+
 /// An answer of a server with a good clock (RFC 5905).
 pub(crate) fn times() -> Vec<Vec<u8>> {
     let mut packet = vec![0; 48];

@@ -55,7 +55,11 @@ impl Rig {
     pub fn replace(&mut self, machine: u16) -> anyhow::Result<()> {
         let name = machine_name(machine);
         self.cluster.inject(&Fault::ReplaceDisk(machine))?;
-        self.kubectl.run(&["delete", &format!("node/{name}"), &format!("machine/{name}")])?;
+        let (node, object) = (format!("node/{name}"), format!("machine/{name}"));
+        // Whom kubectl finds may be a voter that has just heard of a recovery, and is about to begin anew.
+        self.until(&format!("{name} to be forgotten"), |rig| {
+            rig.kubectl.run(&["delete", "--ignore-not-found", &node, &object]).map(Some)
+        })?;
         self.cluster.inject(&Fault::PowerOn(machine))
     }
 

@@ -1,7 +1,7 @@
 //! What a node may write into the objects that it may write: Kubernetes' NodeRestriction, and the same for Machines.
 //!
 //! A node that was taken over must not get more than it had. So it says nothing about the pods of others; in its Node not
-//! which pods come to it (labels, taints, addresses of pods) and in its Machine not who it is: the identity key, whether it
+//! which pods come to it (labels, fewer taints, addresses of pods) and in its Machine not who it is: the identity key, whether it
 //! votes or may, another machine's tunnel key or address.
 //!
 //! An address that another machine has is taken from it only by the machine that speaks from there ([`User::address`]):
@@ -126,8 +126,12 @@ fn check_token(node: &str, review: Review<'_>, request: &Value) -> Result<(), St
 
 fn check_node(old: Option<&Value>, new: &Value) -> Result<(), String> {
     let Some(old) = old else { return Err("can not create nodes".into()) };
+    // One more only keeps pods away; its config may ask for it. Without one, pods would come that were meant for others.
+    let taints = |node| object::list_at(node, &["spec", "taints"]);
+    if !taints(old).iter().all(|taint| taints(new).contains(taint)) {
+        return Err("is not allowed to remove or modify taints".into());
+    }
     for (path, what) in [
-        (["spec", "taints"], "taints"),
         (["spec", "podCIDR"], "pod addresses"),
         (["spec", "podCIDRs"], "pod addresses"),
         (["metadata", "ownerReferences"], "ownerReferences"),
@@ -170,6 +174,7 @@ fn check_machine(node: &str, review: Review<'_>, new: &Value) -> Result<(), Stri
         (["spec", "podCIDRs"], "pod addresses"),
         (["spec", "voting"], "whether it may vote"),
         (["spec", "os"], "which version it is to run"),
+        (["spec", "newcomer"], "how it came"),
         (["metadata", "ownerReferences"], "ownerReferences"),
     ] {
         unchanged(old, new, &path, what)?;

@@ -195,6 +195,8 @@ fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
         | Action::MachineLog
         | Action::MachineReport
         | Action::MachineImage
+        | Action::MachineConfig
+        | Action::MachineReset
         | Action::PersonCertificate => &part.kind.as_ref().unwrap_or(&row.kind).name,
     }
 }

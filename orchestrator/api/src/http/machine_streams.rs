@@ -1,4 +1,4 @@
-//! Requests about a machine itself: its log, its report, and a new image for it.
+//! Requests about a machine itself: its log, its report, its config, and a new image for it.
 //!
 //! An image is a hundred times as large as any object, and passed on as it comes: nothing of it is kept here.
 
@@ -20,8 +20,13 @@ use super::reply::{self, Reply};
 use super::route::ResourcePath;
 use super::watching::closed;
 use super::{Context, Server};
-use crate::machines::{BootLog, ImageBody, MachineStreams};
+use crate::machines::{BootLog, ImageBody, MachineStreams, Order};
 use crate::status::{self, Status};
+
+/// A config goes to its machine in one frame. Only `cluster.manifests` can make it larger, and they count for a new cluster alone.
+const CONFIG_BYTES_MAX: usize = 192 * 1024;
+/// How long a config is tried if nothing is said: what cuts a machine off is undone within a minute then.
+const TRIAL_SECONDS: u32 = 40;
 
 impl Server {
     pub(super) async fn handle_machine(
@@ -32,7 +37,13 @@ impl Server {
     ) -> Result<Reply, Status> {
         let action = path.subresource.as_ref().map(|part| part.action);
         let (method, verb) = match action {
-            Some(Action::MachineImage) => (Method::POST, "create"),
+            Some(Action::MachineConfig) if context.method == Method::PUT => {
+                return self.try_config(context, path, request.into_body()).await;
+            }
+            Some(Action::MachineConfig) if context.method == Method::GET => (Method::GET, "get"),
+            Some(Action::MachineImage | Action::MachineConfig | Action::MachineReset) => {
+                (Method::POST, "create")
+            }
             _ => (Method::GET, "get"),
         };
         if *context.method != method {
@@ -40,11 +51,45 @@ impl Server {
         }
         self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
         let machines = self.reached_machines()?;
-        match action {
-            Some(Action::MachineImage) => self.take_image(context, machines, path, request).await,
-            Some(Action::MachineReport) => Ok(reply::json(&machines.report(&path.name).await?)),
-            _ => self.machine_log(context, &path.name).await,
+        let order = match action {
+            Some(Action::MachineImage) => {
+                return self.take_image(context, machines, path, request).await;
+            }
+            Some(Action::MachineReport) => {
+                return Ok(reply::json(&machines.report(&path.name).await?));
+            }
+            Some(Action::MachineConfig) if method == Method::GET => Order::ShowConfig,
+            Some(Action::MachineConfig) => Order::KeepConfig { digest: needed(context, "digest")? },
+            Some(Action::MachineReset) => Order::Reset { what: needed(context, "what")? },
+            _ => return self.machine_log(context, &path.name).await,
+        };
+        if context.query.get("dryRun").is_some() {
+            return Err(Status::bad_request("only a new config has a dry run"));
         }
+        Ok(reply::json(&machines.order(&path.name, order).await?))
+    }
+
+    async fn try_config(
+        &self,
+        context: &Context<'_>,
+        path: &ResourcePath,
+        incoming: Incoming,
+    ) -> Result<Reply, Status> {
+        let target = path.target();
+        let body = self.receive(context, "update", &target, incoming).await?;
+        self.pipeline.object_for_stream(context.user, "update", &target).await?;
+        if body.len() > CONFIG_BYTES_MAX {
+            return Err(Status::bad_request(format!(
+                "a config that is applied has at most {CONFIG_BYTES_MAX} bytes: leave out cluster.manifests"
+            )));
+        }
+        let text = str::from_utf8(&body).map_err(|_| Status::bad_request("a config is text"))?;
+        let order = Order::TryConfig {
+            text: text.to_owned(),
+            seconds: context.query.number("trialSeconds")?.unwrap_or(TRIAL_SECONDS),
+            dry_run: context.query.get("dryRun").is_some(),
+        };
+        Ok(reply::json(&self.reached_machines()?.order(&path.name, order).await?))
     }
 
     /// The way to the machines.
@@ -77,9 +122,7 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let text = |name| context.query.get(name).map(str::to_owned);
-        let Some(digest) = text("digest") else {
-            return Err(Status::bad_request("the parameter digest is missing"));
-        };
+        let digest = needed(context, "digest")?;
         let length =
             context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
         let Some(bytes) = length else {
@@ -128,6 +171,11 @@ async fn next_piece(upload: &mut Upload) -> Option<io::Result<Bytes>> {
             Err(error) => return Some(Err(io::Error::other(error))),
         }
     }
+}
+
+fn needed(context: &Context<'_>, parameter: &str) -> Result<String, Status> {
+    let missing = || Status::bad_request(format!("the parameter {parameter} is missing"));
+    context.query.get(parameter).map(str::to_owned).ok_or_else(missing)
 }
 
 fn boot_log(context: &Context<'_>) -> Result<BootLog, Status> {

@@ -96,7 +96,16 @@ impl ResourcePath {
     /// Whether it is about a machine itself, and not its object.
     pub(super) fn asks_machine(&self) -> bool {
         let action = self.subresource.as_ref().map(|part| part.action);
-        matches!(action, Some(Action::MachineLog | Action::MachineReport | Action::MachineImage))
+        matches!(
+            action,
+            Some(
+                Action::MachineLog
+                    | Action::MachineReport
+                    | Action::MachineImage
+                    | Action::MachineConfig
+                    | Action::MachineReset
+            )
+        )
     }
 
     /// Whether it is about what nodes or pods use.

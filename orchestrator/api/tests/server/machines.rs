@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody, MachineStreams};
+use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{OsImage, OsRefusal};
 use serde_json::{Value, json};
@@ -45,6 +45,10 @@ impl MachineStreams for Machines {
 
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move { Ok(json!({"name": machine})) })
+    }
+
+    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move { Ok(json!(format!("{order:?}"))) })
     }
 
     fn usage<'a>(&'a self, machine: &'a str, _: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
@@ -123,6 +127,34 @@ async fn machine_is_asked_for_whoever_may_ask() {
     let bob = server.pki.identity("bob", &[]);
     let answer = server.send(Some(bob), request("GET", &log, &[], "")).await.expect("an answer");
     assert_eq!(answer.status(), 403);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machine_takes_orders_from_who_may_give_them() {
+    let (server, _) = with_machine().await;
+    for (method, path, code, said) in [
+        ("GET", "n1/config", 200, "show"),
+        ("PUT", "n1/config", 200, "try 4 bytes for 40 s, dry: false"),
+        ("PUT", "n1/config?dryRun=All&trialSeconds=9", 200, "for 9 s, dry: true"),
+        ("POST", "n1/config?digest=ab", 200, "keep ab"),
+        ("POST", "n1/reset?what=images", 200, "reset images"),
+        ("POST", "n1/reset", 400, "what is missing"),
+        ("POST", "n1/reset?what=all&dryRun=All", 400, "dry run"),
+        ("GET", "n1/reset", 405, ""),
+        ("DELETE", "n1/config", 405, ""),
+        ("PUT", "n2/config", 404, ""),
+    ] {
+        let path = format!("{MACHINES}/{path}");
+        let body = if method == "PUT" { "a: b" } else { "" };
+        let (found, _, text) = server.call(method, &path, &[], body).await;
+        assert!(found == code && text.contains(said), "{method} {path}: {found} {text}");
+        if code == 200 {
+            let bob = server.pki.identity("bob", &[]);
+            let answer = server.send(Some(bob), request(method, &path, &[], body)).await;
+            assert_eq!(answer.expect("an answer").status(), 403, "{method} {path}");
+        }
+    }
     server.stop().await;
 }
 

@@ -56,6 +56,7 @@ pub(super) enum Place {
 pub(super) fn observe<'a>(world: &'a World, leader: &str) -> Vec<Member<'a>> {
     let all = world.all::<Machine>();
     let all = all.filter(|(_, machine)| machine.spec.voting != Some(Voting::Expelled));
+    let all = all.filter(|(_, machine)| !machine.spec.waits());
     all.map(|(key, machine)| look(world, leader, key, machine)).collect()
 }
 

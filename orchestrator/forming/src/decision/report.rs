@@ -73,8 +73,11 @@ fn blank(situation: &Situation<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> S
             ),
         };
     }
+    if situation.expect == 0 {
+        return "waiting for a cluster to join".to_owned();
+    }
     let me = situation.me.fingerprint();
-    let count = situation.seen().count() + 1;
+    let count = situation.founders().count() + 1;
     let mut line = format!(
         "{} of {}: {}",
         count.min(situation.expected()),
@@ -96,7 +99,7 @@ fn blank(situation: &Situation<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> S
 /// Everybody, this machine first.
 fn who(situation: &Situation<'_>) -> String {
     let me = format!("{} (me)", situation.me.name);
-    let others = situation.seen().map(|(_, hello)| hello.machine.name.clone());
+    let others = situation.founders().map(|(_, hello)| hello.machine.name.clone());
     let all: Vec<String> = std::iter::once(me).chain(others).collect();
     list(all.iter().map(String::as_str)).unwrap_or_default()
 }
@@ -112,8 +115,9 @@ fn obstacle(situation: &Situation<'_>, me: Fingerprint) -> Option<String> {
 fn another_config(situation: &Situation<'_>) -> Option<String> {
     let expected = situation.expected();
     let named = |key: &Fingerprint| situation.only.is_none_or(|only| only.contains(key));
-    let (_, other) =
-        situation.seen().find(|(key, hello)| named(key) && hello.expect as usize != expected)?;
+    let (_, other) = situation
+        .founders()
+        .find(|(key, hello)| named(key) && hello.expect as usize != expected)?;
     let (name, theirs) = (&other.machine.name, other.expect);
     Some(format!("{name} expects {theirs} machines, not {expected}"))
 }

@@ -511,6 +511,18 @@ fn the_console_says_who_is_missing() {
 }
 
 #[test]
+fn who_expects_nobody_is_not_among_the_first() {
+    let mut model = Model::new(2, 0);
+    rounds(&mut model, 5);
+    assert!(model.formed.is_empty());
+    assert_eq!(model.decide(0).report, "waiting for a cluster to join");
+    // What it has heard of the other is still that it only joins.
+    model.expect = 2;
+    let decision = model.decide(0);
+    assert_eq!((decision.choice, &*decision.report), (None, "1 of 2: n1 (me); waiting for 1 more"));
+}
+
+#[test]
 fn the_console_says_what_stands_in_the_way() {
     let mut model = Model::new(3, 3);
     model.slots[1].machine.name = "n1".to_owned();

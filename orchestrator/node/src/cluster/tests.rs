@@ -101,6 +101,7 @@ impl Rack {
         let meeting = Meeting {
             name: format!("n{}", at + 1),
             token: TOKEN.to_vec(),
+            voter_token: None,
             listen: address,
             addresses: watch::channel(vec![address.ip()]).1,
             listed: (0..self.disks.len()).map(|at| self.address(at)).collect(),

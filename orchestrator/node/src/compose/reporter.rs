@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use podium_init::protocol::{Health, NodeReport};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
 use tokio::sync::watch;
 
 use super::API_PORT;
@@ -44,6 +47,7 @@ impl Said {
             troubles: [without_place, troubles, alone],
             is_registered,
             health,
+            checkup: Arc::clone(&checkup),
             started,
         };
         tokio::spawn(reporter.run());
@@ -60,6 +64,7 @@ struct Reporter {
     is_registered: watch::Receiver<bool>,
     /// Comes with every look: a node that says nothing any more hangs.
     health: watch::Receiver<Health>,
+    checkup: Arc<Checkup>,
     started: Instant,
 }
 
@@ -84,7 +89,8 @@ impl Reporter {
             let message = trouble.or(url.filter(|_| ready)).unwrap_or_else(|| "it starts".into());
             let name = self.name.borrow_and_update().clone();
             let health = self.health.borrow_and_update().clone();
-            init_events::report(NodeReport { ready, name, message, health }).await;
+            let (role, missing) = standing(&self.checkup).unwrap_or_default();
+            init_events::report(NodeReport { ready, name, message, health, role, missing }).await;
             let [one, two, three] = &mut self.troubles;
             tokio::select! {
                 Ok(()) = one.changed() => {}
@@ -96,4 +102,19 @@ impl Reporter {
             }
         }
     }
+}
+
+/// What this machine is of the cluster, and the voters that are not Ready. Workers may be thousands, and none is missed by all.
+fn standing(checkup: &Checkup) -> Option<(String, Vec<String>)> {
+    let (parts, directory) = (checkup.parts.get()?, checkup.directory.get()?.borrow());
+    let view = parts.state.local();
+    let is_ready = |name: &String| {
+        let record = view.get(&ObjectKey::new(resources::NODES, "", name.clone()).storage_key());
+        let node = record.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+        let is_it = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
+        node.is_some_and(|node| object::list_at(&node, &["status", "conditions"]).iter().any(is_it))
+    };
+    let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
+    let missing = voters.filter(|name| **name != parts.name && !is_ready(name)).cloned().collect();
+    Some((if parts.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
 }

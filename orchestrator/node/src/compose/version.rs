@@ -57,7 +57,7 @@ impl Parts {
             running: self.machine_status.version.parse().unwrap_or_default(),
             slots: self.machine.slots.clone(),
             keys,
-            config: self.config.level(),
+            config: self.config.level,
             note: Path::new(STATE).join("os").join("tried"),
         });
         tokio::spawn(Arc::clone(&os).run(registered));

@@ -262,7 +262,8 @@ async fn a_worker_writes_only_what_is_its_own() {
             "envFrom": [{"secretRef": {"name": "theirs"}}]}]}});
     let binding = json!({"apiVersion": "v1", "kind": "Binding", "metadata": {"name": "on-n1"},
         "target": {"kind": "Node", "name": "n4"}});
-    let taint = json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
+    let owner = json!({"metadata": {"ownerReferences":
+        [{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "1"}]}});
     let label = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
     let identity = json!({"spec": {"identityKey": "CQ=="}});
     let voting = json!({"status": {"voter": true}});
@@ -272,7 +273,7 @@ async fn a_worker_writes_only_what_is_its_own() {
         ("DELETE /api/v1/nodes/n1", &Value::Null, "cannot delete resource \"nodes\""),
         ("DELETE /api/v1/nodes/n4", &Value::Null, "cannot delete resource \"nodes\""),
         ("POST /api/v1/nodes", &node, "cannot create resource \"nodes\""),
-        ("PATCH /api/v1/nodes/n4", &taint, "node \"n4\" is not allowed to modify taints"),
+        ("PATCH /api/v1/nodes/n4", &owner, "node \"n4\" is not allowed to modify ownerReferences"),
         ("PATCH /api/v1/nodes/n4", &label, "is not allowed to modify labels: node-role"),
         (&format!("PATCH {machines}/n1"), &note, "node 'n4' may only change its own"),
         (&format!("PATCH {machines}/n1/status"), &note, "node 'n4' may only change its own"),

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody, MachineStreams};
+use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
 use podium_init::recorder::kmsg::Line;
 use podium_init::recorder::{self, Boot, COPIES};
@@ -20,6 +20,7 @@ use podium_types::{OsImage, OsRefusal};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
+use super::orders;
 use crate::last_words::KernelLog;
 
 /// Puts an image of so many bytes into the other slot, or says which checks it has failed.
@@ -66,6 +67,14 @@ impl MachineStreams for ThisMachine {
             let asked = spawn_blocking(|| Client::connect(SOCKET)?.status()).await;
             let status = asked.map_err(Status::internal)?.map_err(Status::internal)?;
             serde_json::to_value(without_secrets(status)).map_err(Status::internal)
+        })
+    }
+
+    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move {
+            orders::carry_out(order)
+                .await
+                .map_err(|error| Status::bad_request(format!("{error:#}")))
         })
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody};
+use podium_api::machines::{BootLog, ImageBody, Order};
 use podium_api::streams::{
     Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, TerminalSize,
 };
@@ -22,7 +22,7 @@ use crate::worker::Session;
 
 /// A machine's report is a few KiB.
 const REPORT_PARTS_MAX: usize = 8;
-/// What it uses is a KiB for each pod and each container.
+/// What it uses is a KiB for each pod and each container; a config is no larger.
 const USAGE_PARTS_MAX: usize = 64;
 /// And fifteen objects.
 const OBJECTS_MAX: usize = 20_000;
@@ -57,6 +57,16 @@ pub(crate) async fn machine_log(
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
     let ask = Ask::MachineReport { machine: machine.to_owned() };
     document(session, ask, REPORT_PARTS_MAX).await
+}
+
+/// What the machine behind `session` answers to an administrator.
+pub(crate) async fn machine_order(
+    session: impl Session,
+    machine: &str,
+    order: Order,
+) -> Result<Value, Status> {
+    document(session, Ask::MachineOrder { machine: machine.to_owned(), order }, USAGE_PARTS_MAX)
+        .await
 }
 
 /// What the machine behind `session` and its pods use.

@@ -59,6 +59,9 @@ where
         Ask::MachineUsage { machine: name, depth } => {
             return give_log(stream, machine.usage(&name, depth).await.map(document)).await;
         }
+        Ask::MachineOrder { machine: name, order } => {
+            return give_log(stream, machine.order(&name, order).await.map(document)).await;
+        }
         Ask::MachineImage { machine: name, image, bytes } => {
             return take_image(stream, machine, &name, image, bytes).await;
         }

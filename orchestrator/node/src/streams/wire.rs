@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_api::Status;
-use podium_api::machines::BootLog;
+use podium_api::machines::{BootLog, Order};
 use podium_api::streams::{ExecExit, ExecRequest, LogOptions, TerminalSize};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::Depth;
@@ -45,6 +45,8 @@ pub(super) enum Ask {
     LogsOf { pod: Pod, options: Logs, errors: bool },
     /// What the machine and its pods use, as output in JSON.
     MachineUsage { machine: String, depth: Depth },
+    /// What an administrator wants of the machine; its answer is output in JSON.
+    MachineOrder { machine: String, order: Order },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

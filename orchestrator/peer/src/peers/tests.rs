@@ -37,12 +37,16 @@ impl Services for Echo {
         Box::pin(std::future::ready(if taken { Err("too many".to_owned()) } else { Ok(()) }))
     }
 
-    fn join(&self, machine: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(
+        &self,
+        machine: MachineIdentity,
+        may_vote: bool,
+    ) -> BoxFuture<'_, Result<Joined, String>> {
         let joined = Joined {
             cluster: ClusterId(5),
             authority_pem: "pem".to_owned(),
             pods: "10.244.3.0/24".to_owned(),
-            voters: vec![machine.public_key],
+            voters: may_vote.then_some(machine.public_key).into_iter().collect(),
         };
         let taken = machine.name == "taken";
         Box::pin(std::future::ready(if taken { Err("taken".to_owned()) } else { Ok(joined) }))
@@ -109,6 +113,8 @@ async fn started_at(pace: Pace, name: &str, token: [u8; 16], (key, echo): (NodeK
     let config = Config {
         key: key.clone(),
         token: token.to_vec(),
+        // Of `n1.secret`, the secret.
+        voter_token: name.split_once('.').map(|(_, secret)| secret.into()),
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
         addresses: vec![IpAddr::from([127, 0, 0, 1])],
         listed: Vec::new(),
@@ -173,6 +179,23 @@ async fn machines_that_know_one_other_come_to_know_all() {
     assert_eq!(one.peers.join(to, me.clone()).await, Err("taken".to_owned()));
     me.public_key = three.key.public().to_vec();
     assert!(one.peers.join(to, me).await.is_err(), "nobody joins under another's key");
+}
+
+#[tokio::test]
+async fn only_who_has_the_voters_token_may_vote() {
+    let voter = node("n1.right").await;
+    let wrong = Err("cluster.voterToken is not this cluster's".to_owned());
+    for (name, may_vote) in [("n2.right", Ok(true)), ("n3", Ok(false)), ("n4.wrong", wrong)] {
+        let new = node(name).await;
+        new.peers.try_address(voter.address());
+        new.hears(&voter.key).await;
+        let me = new.peers.shared.hello().hello.machine;
+        let joined = new.peers.join(voter.key.fingerprint(), me).await;
+        assert_eq!(joined.map(|joined| !joined.voters.is_empty()), may_vote, "{name}");
+    }
+    let token = VoterToken::new(b"right");
+    let (one, other) = (key().fingerprint(), key().fingerprint());
+    assert!(!token.vouches(other, &token.voucher(one)), "a voucher is for one key");
 }
 
 #[tokio::test]

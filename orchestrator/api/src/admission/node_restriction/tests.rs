@@ -120,7 +120,12 @@ fn a_node_does_not_choose_its_pods() {
         refused(labels(foreign), &format!("is not allowed to modify labels: {foreign}"));
     }
     assert_eq!(with("metadata.labels", json!({"kubernetes.io/os": "linux"})), Ok(()));
-    refused(with("spec.taints", json!([{"key": "k", "effect": "NoSchedule"}])), "taints");
+    assert_eq!(with("spec.taints", json!([{"key": "k", "effect": "NoSchedule"}])), Ok(()));
+    let tainted = |taints: Value| json!({"metadata": {"name": "n4"}, "spec": {"taints": taints}});
+    let before = tainted(json!([{"key": "k", "effect": "NoSchedule"}]));
+    for after in [json!([]), json!([{"key": "k", "effect": "PreferNoSchedule"}])] {
+        refused(change(&NODES, &before, &tainted(after)), "taints");
+    }
     refused(with("spec.podCIDRs", json!(["10.244.11.0/24"])), "pod addresses");
     refused(with("spec.podCIDR", json!("10.244.11.0/24")), "pod addresses");
     refused(with("metadata.ownerReferences", json!([{"name": "x"}])), "ownerReferences");

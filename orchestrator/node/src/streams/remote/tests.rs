@@ -117,6 +117,10 @@ impl MachineStreams for Echo {
         Box::pin(async move { Ok(json!({"hostname": machine, "rest": "x".repeat(PART_BYTES)})) })
     }
 
+    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move { Ok(json!(format!("{order:?}"))) })
+    }
+
     fn usage<'a>(&'a self, machine: &'a str, _: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
         let mut summary = Summary::default();
         summary.node.node_name = machine.to_owned();

@@ -41,9 +41,11 @@ pub(in crate::kinds) fn definition() -> Definition {
 fn subresources() -> Vec<Subresource> {
     let part = |name, verbs, action| Subresource { name, kind: None, verbs, action };
     vec![
+        part("config", &[Verb::Create, Verb::Get, Verb::Update], Action::MachineConfig),
         part("image", &[Verb::Create], Action::MachineImage),
         part("log", &[Verb::Get], Action::MachineLog),
         part("report", &[Verb::Get], Action::MachineReport),
+        part("reset", &[Verb::Create], Action::MachineReset),
         Subresource::status(),
     ]
 }
@@ -89,14 +91,18 @@ impl Rules for MachineRules {
 }
 
 fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
+    let is_new = at(object, &["spec", "newcomer"]).is_object();
     let ready = match condition(object, "Ready") {
         Some(true) => "True",
         Some(false) => "False",
-        None => "Unknown",
+        None if !is_new => "Unknown",
+        None if bool_at(object, &["spec", "newcomer", "approved"]) => "Approved",
+        None => "WaitsForApproval",
     };
     let first = list_at(object, &["status", "addresses"])
         .first()
-        .and_then(|address| str_at(address, &["address"]));
+        .and_then(|address| str_at(address, &["address"]))
+        .or_else(|| str_at(object, &["spec", "newcomer", "address"]));
     let phases = list_at(object, &["status", "phases"]);
     let milliseconds: i64 =
         phases.iter().filter_map(|phase| i64_at(phase, &["durationMilliseconds"])).sum();
@@ -148,6 +154,34 @@ pub struct MachineSpec {
     /// Which version it should run. The leader's word, never its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub os: Option<OsOrder>,
+    /// How it came, if the cluster has booted it over the network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newcomer: Option<Newcomer>,
+}
+
+impl MachineSpec {
+    /// Whether it has only asked to be let in: until it has joined, it is no machine of the cluster.
+    #[must_use]
+    pub fn waits(&self) -> bool {
+        self.newcomer.is_some() && self.identity_key.is_none()
+    }
+}
+
+/// A blank machine that the cluster has booted. All but `approved` is the word of a stranger.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Newcomer {
+    /// Where it waits.
+    pub address: String,
+    /// Of the key that it has until it is switched off; its console shows the same.
+    pub fingerprint: String,
+    /// What it says it is made of.
+    pub hardware: String,
+    /// Whether it shall be given the cluster's secrets. Holds for this fingerprint alone.
+    pub approved: bool,
+    /// Why it did not take them, if it was approved before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
 }
 
 /// Whether a machine may vote, and how much it is wanted.

@@ -1,0 +1,99 @@
+//! What the image for metal carries beside [`super::WANTED`], and the check that it is enough for the cards of `cards.txt`.
+
+use std::collections::BTreeMap;
+
+use podium_init::hardware::matches;
+
+use super::list::{Wanted, When, wanted};
+use super::{ModuleError, ModuleInfo};
+
+/// Buses beside [`super::BUSES`]. Devices on most of them come by a driver, and so are announced.
+pub(super) const BUSES: &[&str] =
+    &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:", "auxiliary:"];
+
+/// What a module requests by itself while it starts, and so has to be there before.
+pub(super) const BEFORE: &[(&str, &str)] = &[
+    ("jbd2", "crc32c_generic"),
+    ("libcrc32c", "crc32c_generic"),
+    ("r8169", "realtek"),
+    ("tg3", "broadcom"),
+];
+
+/// Modules by their names, when they are loaded, and why.
+const GROUPS: &[(&str, When, &str)] = &[
+    ("ext4", When::Early, "STATE; the cloud's kernel has it built in"),
+    (
+        "lpc_ich i2c-i801 iTCO_wdt sp5100_tco hpwdt",
+        When::Guard,
+        "watchdogs of Intel, AMD and HPE, and what they are found behind",
+    ),
+    ("dm-crypt xts aesni-intel", When::Encryption, "requested by the device mapper"),
+    ("e1000 e1000e igb igbvf igc ixgbe i40e iavf ice", When::Hardware, "links of Intel"),
+    ("tg3 bnx2 bnx2x bnxt_en", When::Hardware, "links of Broadcom"),
+    ("mlx4_en mlx5_core", When::Hardware, "links of Mellanox"),
+    ("qede be2net cxgb4 sfc enic amd-xgbe mana", When::Hardware, "links of other servers"),
+    ("r8169 atlantic alx", When::Hardware, "links of mini PCs"),
+    ("r8152 ax88179_178a cdc_ether cdc_ncm", When::Hardware, "links by USB"),
+    ("nvme vmd ata_piix isci", When::Hardware, "disks on the main board"),
+    ("megaraid_sas mpt3sas mpi3mr hpsa smartpqi aacraid arcmsr", When::Hardware, "RAID and SAS"),
+    ("qla2xxx lpfc", When::Hardware, "Fibre Channel"),
+    ("sdhci-pci sdhci-acpi mmc_block", When::Hardware, "flash that is soldered to mini PCs"),
+    (
+        "xhci-pci xhci-pci-renesas ehci-pci ohci-pci uhci-hcd usb-storage uas",
+        When::Hardware,
+        "USB, also the media that a server's controller shows",
+    ),
+    ("usbhid hid-generic", When::Hardware, "keyboards; the screen is as the firmware has left it"),
+    ("coretemp k10temp acpi_power_meter ipmi_si fan", When::Hardware, "sensors"),
+    ("crc32c-intel kvm-intel kvm-amd", When::Hardware, "what the processor can do"),
+    ("bonding 8021q", When::Hardware, "no device: loaded for machine.network.links"),
+    (
+        "br_netfilter drivetemp ipmi_devintf iscsi_tcp loop nvme-tcp tcp_bbr tun vfio-pci vfio_iommu_type1 vhost_net",
+        When::Hardware,
+        "no device: loaded for machine.modules",
+    ),
+];
+
+/// All of [`GROUPS`].
+pub(super) fn all() -> impl Iterator<Item = Wanted<'static>> {
+    let group = |(names, when, reason): &(&'static str, When, &'static str)| {
+        let (when, reason) = (*when, *reason);
+        names.split(' ').map(move |name| wanted(name, when, reason))
+    };
+    GROUPS.iter().flat_map(group)
+}
+
+/// Whether each card would load its driver, by the modalias that it has.
+pub(super) fn check_cards(infos: &BTreeMap<String, ModuleInfo>) -> Result<(), ModuleError> {
+    let mut cards = include_str!("cards.txt").lines().filter(|line| !line.starts_with('#'));
+    let is_driven = |line: &str| {
+        let [device, subsystem, class, driver, ..] =
+            line.split_whitespace().collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let ((v, d), (sv, sd)) = (device.split_once(':')?, subsystem.split_once(':')?);
+        let [v, d, sv, sd] = [v, d, sv, sd].map(str::to_uppercase);
+        let class = class.to_uppercase();
+        let (bc, sc, i) = (class.get(..2)?, class.get(2..4)?, class.get(4..)?);
+        let modalias = format!("pci:v0000{v}d0000{d}sv0000{sv}sd0000{sd}bc{bc}sc{sc}i{i}");
+        Some(infos.get(driver)?.aliases.iter().any(|alias| matches(alias, &modalias)))
+    };
+    match cards.find(|line| is_driven(line) != Some(true)) {
+        Some(card) => Err(ModuleError::Card(card.to_owned())),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_card_without_a_driver_is_named() {
+        let aliases = vec!["pci:v00008086d0000100Esv*sd*bc*sc*i*".to_owned()];
+        let infos = [("e1000".to_owned(), ModuleInfo { aliases, ..ModuleInfo::default() })].into();
+        let error = check_cards(&infos).expect_err("it drives one");
+        assert!(error.to_string().contains("8086:10d3"), "{error}");
+    }
+}

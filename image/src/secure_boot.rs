@@ -1,0 +1,146 @@
+//! One's own key for Secure Boot: it signs the boot manager and the image, is what firmware is told to trust, and vouches for the image
+//! to TPMs ([`podium_init::sealing`]).
+//!
+//! Firmware wants RSA, Authenticode and PKCS #7, each in its own dialect: openssl and sbsigntools speak them. What upgrades are signed with
+//! is [`crate::sign`]'s.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, anyhow, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_init::{os_image, sealing};
+use ring::rand::SystemRandom;
+use ring::rsa::{KeyPair, PublicKeyComponents};
+use ring::signature::RSA_PKCS1_SHA256;
+
+use crate::{sign, tool};
+
+const KEY: &str = "signing.key";
+const CERTIFICATE: &str = "signing.crt";
+/// The same for the menus of firmware.
+const CERTIFICATE_DER: &str = "signing.der";
+/// Who may boot, who may change that, and who may change that (UEFI 2.10, 32.3).
+const VARIABLES: [&str; 3] = ["db", "KEK", "PK"];
+/// Of the entries in those: only a name.
+const OWNER: &str = "706f6469-756d-4e5f-836b-657973000000";
+/// The only size that all firmware and all TPMs take.
+const MODULUS_BYTES: usize = 256;
+
+/// A folder with a key, its certificate, and the files that enrol it.
+#[derive(Clone, Debug)]
+pub struct Signer(PathBuf);
+
+impl Signer {
+    /// Makes a new folder. `others`: certificates in DER of who else may boot, as the signer of the cards' own firmware.
+    ///
+    /// # Errors
+    /// The folder is there already, or a program is missing.
+    pub fn create(folder: &Path, others: &[PathBuf]) -> anyhow::Result<Self> {
+        DirBuilder::new()
+            .mode(0o700)
+            .create(folder)
+            .with_context(|| folder.display().to_string())?;
+        let run = |package, line: String| {
+            let mut words = line.split_whitespace();
+            let mut command = Command::new(words.next().unwrap_or_default());
+            tool::run(package, command.args(words).current_dir(folder))
+        };
+        // Firmware looks at no dates.
+        let new = "openssl req -x509 -newkey rsa:2048 -nodes -sha256 -days 36500 -subj /CN=Podium";
+        run("openssl", format!("{new} -keyout {KEY} -out {CERTIFICATE}"))?;
+        run(
+            "openssl",
+            format!("openssl x509 -in {CERTIFICATE} -outform DER -out {CERTIFICATE_DER}"),
+        )?;
+        let own = signature_list(&folder.join(CERTIFICATE_DER))?;
+        let others = others.iter().map(|it| signature_list(it)).collect::<Result<Vec<_>, _>>()?;
+        for variable in VARIABLES {
+            let more = if variable == "db" { others.concat() } else { Vec::new() };
+            fs::write(folder.join(format!("{variable}.esl")), [own.clone(), more].concat())?;
+            let sign = format!(
+                "sbvarsign --key {KEY} --cert {CERTIFICATE} --attr NON_VOLATILE,BOOTSERVICE_ACCESS,RUNTIME_ACCESS"
+            );
+            run(
+                "sbsigntool",
+                format!("{sign} --output {variable}.auth {variable} {variable}.esl"),
+            )?;
+        }
+        Self::open(folder)
+    }
+
+    /// One that was made before.
+    ///
+    /// # Errors
+    /// It has no such key as is needed.
+    pub fn open(folder: &Path) -> anyhow::Result<Self> {
+        let signer = Self(folder.to_owned());
+        let bytes = signer.modulus()?.len();
+        ensure!(bytes == MODULUS_BYTES, "{KEY} has {} bits, and must have 2048", bytes * 8);
+        Ok(signer)
+    }
+
+    /// The files that enrol the key, by their names.
+    ///
+    /// # Errors
+    /// One is missing.
+    pub fn enrolment(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+        let names = VARIABLES.iter().map(|variable| format!("{variable}.auth"));
+        let names = names.chain([CERTIFICATE_DER.to_owned()]);
+        names.map(|name| Ok((name.clone(), self.read(&name)?))).collect()
+    }
+
+    /// The public key, as PID 1 hands it to a TPM.
+    pub(crate) fn modulus(&self) -> anyhow::Result<Vec<u8>> {
+        Ok(PublicKeyComponents::<Vec<u8>>::from(self.key()?.public()).n)
+    }
+
+    /// A program for UEFI, with a signature behind it.
+    pub(crate) fn sign(&self, program: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let folder = tempfile::tempdir()?;
+        let (plain, signed) = (folder.path().join("plain"), folder.path().join("signed"));
+        fs::write(&plain, program)?;
+        let mut command = Command::new("sbsign");
+        command.arg("--key").arg(self.0.join(KEY)).arg("--cert").arg(self.0.join(CERTIFICATE));
+        tool::run("sbsigntool", command.arg("--output").arg(&signed).arg(&plain))?;
+        Ok(fs::read(signed)?)
+    }
+
+    /// The section `.pcrsig` of an image whose stub measures these, as systemd-measure(1) writes it.
+    pub(crate) fn vouch(&self, measured: &[(&str, &[u8])]) -> anyhow::Result<String> {
+        let (policy, mut signature) = (sealing::policy(measured), vec![0; MODULUS_BYTES]);
+        let signed =
+            self.key()?.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), &policy, &mut signature);
+        signed.map_err(|error| anyhow!("signing the TPM's policy: {error}"))?;
+        let (pcr, policy, signature) =
+            (sealing::PCR, os_image::hex(&policy), STANDARD.encode(signature));
+        Ok(format!(
+            r#"{{"sha256": [{{"pcrs": [{pcr}], "pol": "{policy}", "sig": "{signature}"}}]}}"#
+        ))
+    }
+
+    fn key(&self) -> anyhow::Result<KeyPair> {
+        let der = sign::der_of(&String::from_utf8(self.read(KEY)?)?)?;
+        KeyPair::from_pkcs8(&der).map_err(|error| anyhow!("{KEY} is not RSA in PKCS #8: {error}"))
+    }
+
+    fn read(&self, name: &str) -> anyhow::Result<Vec<u8>> {
+        let path = self.0.join(name);
+        fs::read(&path).with_context(|| path.display().to_string())
+    }
+}
+
+/// `EFI_SIGNATURE_LIST` of one certificate.
+fn signature_list(certificate: &Path) -> anyhow::Result<Vec<u8>> {
+    let list = tempfile::NamedTempFile::new()?;
+    let mut command = Command::new("sbsiglist");
+    command
+        .args(["--owner", OWNER, "--type", "x509", "--output"])
+        .arg(list.path())
+        .arg(certificate);
+    tool::run("sbsigntool", &mut command)?;
+    Ok(fs::read(list.path())?)
+}

@@ -1,0 +1,70 @@
+//! Where a config is offered to PID 1: by the hypervisor, on an EFI system partition, or on a medium. What comes from the network is
+//! fetched by `node maintenance`.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use podium_init::config::Problem;
+use podium_init::protocol::ConfigSource;
+
+use crate::disk::media::{self, Medium};
+use crate::esp;
+use crate::modules::ModuleLoader;
+
+/// QEMU's fw_cfg as the kernel shows it.
+const FW_CFG: &str = "/sys/firmware/qemu_fw_cfg/by_name/opt/podium/config/raw";
+/// On the EFI system partition.
+const ESP_FILE: &str = "podium/config.yaml";
+/// By the label of the file system: cloud-init's, and ours.
+const MEDIA: [(&str, &str, ConfigSource); 2] = [
+    (media::NO_CLOUD, "user-data", ConfigSource::NoCloud),
+    (media::INSTALLER, "config.yaml", ConfigSource::Medium),
+];
+/// A config is a page or two, and what its cluster is to run.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The first text that there is, and where it was found.
+pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, String)>, Problem> {
+    let text = read(Path::new(FW_CFG)).map_err(unreadable("the hypervisor's config".to_owned()))?;
+    if let Some(text) = text {
+        return Ok(Some((ConfigSource::FwCfg, text)));
+    }
+    let on = |device: &Path, file_system, file: &str| {
+        let text = esp::with_mounted(device, file_system, |folder| read(&folder.join(file)));
+        text.map_err(unreadable(format!("{file} on {}", device.display())))
+    };
+    for device in esp::partitions(modules) {
+        if let Some(text) = on(&device, "vfat", ESP_FILE)? {
+            return Ok(Some((ConfigSource::Esp, text)));
+        }
+    }
+    for (label, file, source) in MEDIA {
+        if let Some(Medium { device, file_system }) = media::find(label, modules)
+            && let Some(text) = on(&device, file_system, file)?
+        {
+            return Ok(Some((source, text)));
+        }
+    }
+    Ok(None)
+}
+
+fn unreadable(what: String) -> impl FnOnce(io::Error) -> Problem {
+    move |error| {
+        let reason = format!("{what} cannot be read: {error}");
+        Problem { field: String::new(), line: None, reason }
+    }
+}
+
+fn read(path: &Path) -> io::Result<Option<String>> {
+    let file = match fs::File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let mut text = String::new();
+    file.take(BYTES_MAX + 1).read_to_string(&mut text)?;
+    if text.len() as u64 > BYTES_MAX {
+        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
+    }
+    Ok(Some(text))
+}

@@ -1,0 +1,94 @@
+//! Which config is in force, boot after boot. Each is known by its host name.
+
+use std::path::Path;
+
+use super::*;
+
+const LIMIT: Duration = Duration::from_secs(40);
+
+fn written(name: &str) -> Written {
+    let text = format!(
+        "apiVersion: podium.dev/v1
+kind: MachineConfig
+cluster:
+  name: demo
+  token: AAECAwQFBgcICQoLDA0ODw
+  adminKey: MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw==
+machine: {{hostname: {name}}}"
+    );
+    Written::read(text).expect("a good config")
+}
+
+fn boot(state: &Path, offered: Option<(ConfigSource, &str)>, encrypted: bool) -> ActiveConfig {
+    let mut config = ActiveConfig { kept: Kept(state.to_owned()), ..ActiveConfig::default() };
+    if let Some((source, name)) = offered {
+        config.take(written(name), source);
+    }
+    config.settle(encrypted);
+    config
+}
+
+fn name(config: &ActiveConfig) -> &str {
+    config.get().and_then(|config| config.machine.hostname.as_deref()).unwrap_or("none")
+}
+
+/// A machine that is offered `first`, and tries `second` since its first second.
+fn trying(state: &Path) -> ActiveConfig {
+    let mut config = boot(state, Some((ConfigSource::Esp, "first")), false);
+    config.announce(Duration::ZERO, written("second"), LIMIT);
+    assert!(!config.tick(Duration::ZERO) && name(&config) == "first");
+    assert!(config.keep(&written("second").digest()).is_err(), "nobody has seen it work");
+    assert!(config.tick(NOTICE) && name(&config) == "second");
+    config
+}
+
+#[test]
+fn what_is_not_confirmed_is_undone_by_time_or_by_a_reboot() {
+    let state = tempfile::tempdir().expect("a folder");
+    let mut config = trying(state.path());
+    assert!(!config.tick(LIMIT) && config.tick(NOTICE + LIMIT));
+    assert_eq!((name(&config), config.next_wake(), config.status.on_trial), ("first", None, false));
+    let late = config.keep(&written("second").digest()).expect_err("too late");
+    assert!(late.ends_with("it was not confirmed within 40 s"), "{late}");
+
+    drop(trying(state.path()));
+    let config = boot(state.path(), None, false);
+    assert_eq!(name(&config), "first");
+    assert!(config.status.undone.is_some_and(|why| why.contains("has rebooted")));
+    assert_eq!(boot(state.path(), None, false).status.undone, None);
+}
+
+#[test]
+fn what_is_confirmed_stays_until_something_else_is_offered() {
+    let state = tempfile::tempdir().expect("a folder");
+    let mut config = trying(state.path());
+    for _ in 0..2 {
+        assert_eq!(config.keep(&written("second").digest()), Ok(()));
+    }
+    assert!(!config.tick(LIMIT * 2));
+    for (offered, expected) in [("first", "second"), ("third", "third"), ("first", "first")] {
+        let config = boot(state.path(), Some((ConfigSource::Esp, offered)), false);
+        assert_eq!((name(&config), config.status.undone.as_ref()), (expected, None));
+    }
+}
+
+#[test]
+fn a_member_is_not_taken_by_a_stranger_a_stick_or_who_holds_its_encrypted_disk() {
+    let state = tempfile::tempdir().expect("a folder");
+    assert!(boot(state.path(), None, false).is_missing());
+    assert_eq!(name(&boot(state.path(), Some((ConfigSource::Medium, "own")), true)), "own");
+    let strangers = [
+        (ConfigSource::Maintenance, false),
+        (ConfigSource::Medium, false),
+        (ConfigSource::Esp, true),
+        (ConfigSource::FwCfg, true),
+    ];
+    for (source, encrypted) in strangers {
+        assert_eq!(name(&boot(state.path(), Some((source, "theirs")), encrypted)), "own");
+    }
+    Kept(state.path().to_owned()).keep("of: a later version").expect("written");
+    for (source, encrypted) in strangers {
+        let config = boot(state.path(), Some((source, "theirs")), encrypted);
+        assert!(name(&config) == "none" && !config.is_missing());
+    }
+}

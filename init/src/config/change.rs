@@ -1,0 +1,69 @@
+//! What differs between the config that a member runs with and another one, and whether it may.
+
+use super::{MachineConfig, Problem};
+
+/// The fields that differ, by their paths. `name`: what the cluster calls the machine.
+///
+/// # Errors
+/// Those of them with which it would be another machine, or one of another cluster.
+pub fn between(
+    old: &MachineConfig,
+    new: &MachineConfig,
+    name: &str,
+) -> Result<Vec<&'static str>, Vec<Problem>> {
+    macro_rules! differing {
+        ($($path:literal: $($field:ident).+),+ $(,)?) => {
+            [$(($path, old.$($field).+ != new.$($field).+)),+]
+                .into_iter()
+                .filter_map(|(path, differs)| differs.then_some(path))
+        };
+    }
+    let fixed = differing! {
+        "cluster.name": cluster.name,
+        "cluster.token": cluster.token,
+        "cluster.podCIDR": cluster.pod_cidr,
+        "cluster.serviceCIDR": cluster.service_cidr,
+        "cluster.overlay": cluster.overlay,
+        "machine.state.encryption": machine.encryption,
+    };
+    let renamed =
+        new.machine.hostname.as_ref().filter(|it| *it != name).map(|_| "machine.hostname");
+    let refuse = |field: &str| Problem {
+        field: field.to_owned(),
+        line: None,
+        reason: "cannot change on a member: reset the machine, and set it up anew".to_owned(),
+    };
+    let problems: Vec<Problem> = fixed.chain(renamed).map(refuse).collect();
+    if !problems.is_empty() {
+        return Err(problems);
+    }
+    let changes = differing! {
+        "cluster.voterToken": cluster.voter_token,
+        "cluster.adminKey": cluster.admin_key,
+        "cluster.expect": cluster.expect,
+        "cluster.peers": cluster.peers,
+        "cluster.manifests": cluster.manifests,
+        "cluster.storeMiB": cluster.store_mib,
+        "cluster.voters": cluster.voters,
+        "cluster.upgradeKeys": cluster.upgrade_keys,
+        "cluster.podSecurity": cluster.pod_security,
+        "cluster.issuer": cluster.issuer,
+        "machine.hostname": machine.hostname,
+        "machine.install": machine.install,
+        "machine.state.disk": machine.state_disk,
+        "machine.disks": machine.disks,
+        "machine.network.links": machine.network.links,
+        "machine.network.nameservers": machine.network.nameservers,
+        "machine.time": machine.time_servers,
+        "machine.sysctls": machine.sysctls,
+        "machine.modules": machine.modules,
+        "machine.certificates": machine.certificates,
+        "machine.proxy": machine.proxy,
+        "machine.labels": machine.labels,
+        "machine.taints": machine.taints,
+        "registries": registries,
+        "netboot": netboot,
+        "timings": timings,
+    };
+    Ok(changes.collect())
+}

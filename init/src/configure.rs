@@ -1,0 +1,178 @@
+//! What a machine is told while it runs: a first config, another one to try, the key of its STATE. Which config is in force is
+//! [`crate::active_config`]'s business; here it is judged by this machine, and carried out.
+
+use std::time::Duration;
+
+use podium_init::config::{ConfigError, Machine, MachineConfig, change};
+use podium_init::hardware;
+use podium_init::protocol::{ConfigSource, Event, Plan, ShutdownKind, StateStatus};
+
+use crate::active_config::Written;
+use crate::boot::{Boot, INSTALLED_PHASES, LATE_PHASES};
+use crate::console::{say, uptime, warn};
+use crate::devices::firmware;
+use crate::disk::decide::{Contents, Decision, DiskPreference, decide, has_state};
+use crate::disk::{media, scan};
+use crate::init::Init;
+use crate::node::Role;
+use crate::settings::sysctl;
+use crate::{install, network};
+
+/// In less nobody has seen a config work; who asks for more has forgotten it by then.
+const LIMITS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
+
+/// See [`podium_init::protocol::Request::Configure`].
+pub(crate) fn take(
+    init: &mut Init,
+    text: String,
+    limit: Duration,
+    dry_run: bool,
+) -> Result<Plan, String> {
+    let new = Written::read(text).map_err(|error| error.to_string())?;
+    if init.shutdown.is_some() {
+        return Err("the machine shuts down".to_owned());
+    }
+    if let Some(lack) = lack(init, &new.config.machine) {
+        return Err(lack);
+    }
+    let digest = new.digest();
+    let changes = match init.config.get() {
+        None => vec![first(init, &new.config.machine)?],
+        Some(old) => changes(init, old, &new.config, limit)?,
+    };
+    if dry_run || changes.is_empty() {
+        return Ok(Plan { digest, changes });
+    }
+    if init.config.get().is_some() {
+        say(&format!("config {digest} is tried for {} s: {}", limit.as_secs(), changes.join(", ")));
+        init.config.announce(uptime(), new, limit);
+    } else {
+        init.config.take(new, ConfigSource::Maintenance);
+        Boot::new(LATE_PHASES).advance(init);
+    }
+    Ok(Plan { digest, changes })
+}
+
+/// What the config asks for, and this machine or its image has not.
+fn lack(init: &Init, machine: &Machine) -> Option<String> {
+    let modules = &init.modules.loader;
+    if let Some(name) = machine.modules.iter().find(|name| !modules.has(name)) {
+        return Some(format!(
+            "machine.modules: the image has no {name}; `podium image build --module` adds one"
+        ));
+    }
+    if let Some(name) = network::modules_for(&machine.network).find(|name| !modules.has(name)) {
+        return Some(format!("machine.network.links: the image has no {name}; that for metal has"));
+    }
+    // A module may bring it along.
+    let unknown =
+        machine.sysctls.keys().find(|it| machine.modules.is_empty() && !sysctl::exists(it));
+    if let Some(name) = unknown {
+        return Some(format!("machine.sysctls.{}: the kernel has none", name.replace('/', ".")));
+    }
+    machine.network.lack(&hardware::ports())
+}
+
+/// What a machine without a config would do with this one.
+fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
+    if !init.config.is_missing() || matches!(init.state.status(), StateStatus::Locked { .. }) {
+        return Err("this machine belongs to a cluster, and waits for no config".to_owned());
+    }
+    let from = firmware::is_uefi().then(|| firmware::loader_partition(&mut init.modules.loader));
+    let has_medium = media::find(media::INSTALLER, &mut init.modules.loader).is_some();
+    if !has_medium && from.flatten().is_some_and(|id| !scan::has_partition(&id)) {
+        // It may have a STATE, which the stranger would be root beside.
+        return Err("the disk that this machine was started from has not appeared yet".to_owned());
+    }
+    let disks = scan::disks();
+    if machine.install.is_some() && !has_state(&disks) {
+        let (drive, _) = install::plan(machine, &mut init.modules.loader)?;
+        return Ok(format!("installs itself to {drive}, and reboots"));
+    }
+    match decide(&disks, DiskPreference { named: machine.state_disk.as_deref(), late: false }) {
+        Decision::Refuse { reason } => {
+            Err(format!("{reason}; machine.install says where Podium goes"))
+        }
+        Decision::Use { disk, .. } | Decision::Make { disk } => {
+            Ok(format!("starts, with STATE on {disk}"))
+        }
+    }
+}
+
+/// The fields that a member would try.
+fn changes(
+    init: &Init,
+    old: &MachineConfig,
+    new: &MachineConfig,
+    limit: Duration,
+) -> Result<Vec<String>, String> {
+    let [least, most] = LIMITS;
+    if limit < least || limit > most {
+        return Err(format!("a config is tried for {} to {} s", least.as_secs(), most.as_secs()));
+    }
+    if !init.state.is_mounted() {
+        return Err("this machine has a config already, and no STATE to keep another".to_owned());
+    }
+    if init.config.status().on_trial {
+        return Err("another config is being tried".to_owned());
+    }
+    let name = init.node.name().unwrap_or(&init.settings.hostname);
+    let fields = change::between(old, new, name).map_err(|problems| ConfigError { problems });
+    Ok(fields.map_err(|error| error.to_string())?.into_iter().map(str::to_owned).collect())
+}
+
+/// The config that is tried stays.
+pub(crate) fn keep(init: &mut Init, digest: &str) -> Result<(), String> {
+    init.config.keep(digest)?;
+    say(&format!("config {digest} stays"));
+    init.broadcast(&Event::Config(init.config.status().clone()));
+    Ok(())
+}
+
+/// Opens STATE, and goes on with the boot.
+pub(crate) fn unlock(init: &mut Init, secret: [u8; 32], dry_run: bool) -> Result<(), String> {
+    init.state.unlock(secret)?;
+    if !dry_run {
+        Boot::new(LATE_PHASES).advance(init);
+    }
+    Ok(())
+}
+
+/// Does what is due: a config comes into force or is undone, or an installation begins.
+pub(crate) fn tick(init: &mut Init) {
+    let now = uptime();
+    if init.installer.next_wake().is_some_and(|at| now >= at) {
+        match init.config.get().filter(|_| init.state.awaits_install() && init.shutdown.is_none()) {
+            Some(config) => init.installer.begin(&config.machine, &mut init.modules.loader),
+            None => init.installer = install::Installer::Idle,
+        }
+    }
+    if !init.config.tick(now) || init.shutdown.is_some() {
+        return;
+    }
+    let failed = init.tune();
+    if !failed.is_empty() && init.config.undo(&failed.join("; ")) {
+        // Neither network nor node have heard of it.
+        init.tune();
+        return;
+    }
+    init.network.follow(init.config.get(), &mut init.modules.loader);
+    init.node.replace(Role::Node(init.config.get().and_then(|it| it.machine.proxy.clone())));
+}
+
+/// The installer has ended. If the disk boots, its STATE is made, takes the config, and the machine starts from it.
+pub(crate) fn installed(init: &mut Init, succeeded: bool) {
+    let Some(path) = init.installer.exited(succeeded) else { return };
+    Boot::new(INSTALLED_PHASES).advance(init);
+    if !init.state.is_mounted() {
+        return;
+    }
+    let disk = scan::disks().into_iter().find(|disk| disk.path == path);
+    if let Some(Contents::Partitioned(table, _)) = disk.map(|disk| disk.contents)
+        && let Some(esp) = table.partitions.first()
+        && let Err(error) = firmware::boot_first(&mut init.modules.loader, esp)
+    {
+        warn(&format!("the firmware is not told to start from {path}; choose it there: {error}"));
+    }
+    init.shut_down(ShutdownKind::Reboot, &format!("installed to {path}"), Duration::from_secs(1));
+}

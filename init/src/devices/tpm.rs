@@ -1,0 +1,213 @@
+//! The TPM, which keeps a secret for images that one key has signed ([`podium_init::sealing`]).
+//!
+//! Eleven commands of "Trusted Platform Module Library", part 3, written out: the libraries that know more link C, or only do what
+//! [`sized`] does. What was loaded goes when the device is closed. The secret is not encrypted on its way (docs/secure-boot.md).
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_init::sealing::{self, sha256};
+use serde::{Deserialize, Serialize};
+
+/// With the kernel's resource manager.
+const DEVICE: &str = "/dev/tpmrm0";
+/// Where systemd's stub leaves the image's section `.pcrsig`.
+const SIGNATURE: &str = "/.extra/tpm2-pcr-signature.json";
+
+/// A command's code, and its name for people.
+type Command = (u32, &'static str);
+const CREATE_PRIMARY: Command =
+    (0x131, "to make its own key (is it owned? clear it in the firmware)");
+const CREATE: Command = (0x153, "to seal");
+const LOAD: Command =
+    (0x157, "the sealed secret: another TPM has sealed it, or this one was cleared");
+const UNSEAL: Command = (0x15e, "to unseal: another key has signed this image");
+const LOAD_EXTERNAL: Command = (0x167, "the key that signs images");
+const POLICY_AUTHORIZE: Command = (0x16a, "the signed policy");
+const START_SESSION: Command = (0x176, "a session");
+const VERIFY_SIGNATURE: Command =
+    (0x177, "the image's signature: what has booted is not what was signed");
+const POLICY_PCR: Command = (sealing::POLICY_PCR, "to look at what has booted");
+const EXTEND: Command = (0x182, "to note that the boot is over");
+const POLICY_DIGEST: Command = (0x189, "to tell the policy");
+
+const OWNER: u32 = 0x4000_0001;
+const NOBODY: u32 = 0x4000_0007;
+/// The session of an empty password.
+const PASSWORD: u32 = 0x4000_0009;
+const SHA256: [u8; 2] = [0, 0x0b];
+const NULL: [u8; 2] = [0, 0x10];
+const EMPTY: [u8; 2] = [0, 0];
+/// No outside information, and no registers, in what a new object says of its making.
+const UNRECORDED: [u8; 6] = [0; 6];
+
+/// The storage key of "TCG TPM v2.0 Provisioning Guidance": P-256, with AES-128 in CFB. The TPM makes the same one each time.
+const STORAGE_KEY: [u8; 26] = [
+    0, 0x23, 0, 0x0b, 0, 3, 4, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 0, 3, 0, 0x10, 0, 0, 0,
+    0,
+];
+/// Sealed data that stays in this TPM, and is given for its policy alone.
+const SEALED_DATA: [u8; 8] = [0, 8, 0, 0x0b, 0, 0, 4, 0x12];
+/// A key of RSA with 2048 bits and the usual exponent, up to its modulus.
+const SIGNING_KEY: [u8; 20] =
+    [0, 1, 0, 0x0b, 0, 6, 0, 0x40, 0, 0, 0, 0x10, 0, 0x10, 8, 0, 0, 0, 0, 0];
+const RSASSA: [u8; 2] = [0, 0x14];
+
+/// Why the TPM does not do it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TpmError {
+    #[error("the machine has no TPM 2.0")]
+    Absent,
+    #[error("the image is not signed for a TPM, or was not started by UEFI")]
+    Unsigned,
+    #[error("talking to the TPM")]
+    Device(#[from] io::Error),
+    #[error("the TPM refuses {what} (code {code:#x})")]
+    Refused { what: &'static str, code: u32 },
+    #[error("the TPM's answer is cut short")]
+    Short,
+}
+
+/// A secret as the TPM has wrapped it: `TPM2B_PRIVATE` and `TPM2B_PUBLIC`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Sealed(Vec<u8>);
+
+/// The TPM, opened.
+pub(crate) struct Tpm(File);
+
+impl Tpm {
+    pub(crate) fn open() -> Result<Self, TpmError> {
+        match File::options().read(true).write(true).open(DEVICE) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(TpmError::Absent),
+            opened => Ok(Self(opened?)),
+        }
+    }
+
+    /// Wraps a secret for all images of this one's signer, and shows that this one gets it back.
+    pub(crate) fn seal(&mut self, secret: &[u8; 32]) -> Result<Sealed, TpmError> {
+        let authorized = sha256(&[&[0; 32], &POLICY_AUTHORIZE.0.to_be_bytes(), &name(&signer()?)]);
+        let public = [&SEALED_DATA[..], &sized(&sha256(&[&authorized])), &NULL, &EMPTY].concat();
+        let sensitive = [&EMPTY[..], &sized(secret)].concat();
+        let parent = self.storage_key()?;
+        let parameters = [&sized(&sensitive)[..], &sized(&public), &UNRECORDED];
+        let answer = self.call(CREATE, &[parent], Some(PASSWORD), &parameters)?;
+        let (private, rest) = take_sized(answer.get(4..).unwrap_or_default())?;
+        let sealed = Sealed([sized(private), sized(take_sized(rest)?.0)].concat());
+        self.unseal_below(parent, &sealed).map(|_| sealed)
+    }
+
+    /// The secret, if this boot is of a signed image and [`Tpm::close`] was not said.
+    pub(crate) fn unseal(&mut self, sealed: &Sealed) -> Result<Vec<u8>, TpmError> {
+        let parent = self.storage_key()?;
+        self.unseal_below(parent, sealed)
+    }
+
+    /// From now on, and until the next boot, nothing is unsealed: whatever a config lets run may be anybody's.
+    pub(crate) fn close(&mut self) -> Result<(), TpmError> {
+        let parameters = [&1u32.to_be_bytes()[..], &SHA256, &sha256(&[b"podium: the node starts"])];
+        self.call(EXTEND, &[sealing::PCR], Some(PASSWORD), &parameters).map(drop)
+    }
+
+    fn unseal_below(&mut self, parent: u32, sealed: &Sealed) -> Result<Vec<u8>, TpmError> {
+        let object = handle(&self.call(LOAD, &[parent], Some(PASSWORD), &[&sealed.0])?)?;
+        let session = self.signed_session()?;
+        let answer = self.call(UNSEAL, &[object], Some(session), &[])?;
+        Ok(take_sized(answer.get(4..).unwrap_or_default())?.0.to_vec())
+    }
+
+    /// A session which has shown that the signer vouches for what has booted.
+    fn signed_session(&mut self) -> Result<u32, TpmError> {
+        const POLICY: [u8; 1] = [1];
+        let (signer, signature) = (signer()?, signature().ok_or(TpmError::Unsigned)?);
+        let parameters = [&EMPTY[..], &sized(&signer), &OWNER.to_be_bytes()];
+        let key = handle(&self.call(LOAD_EXTERNAL, &[], None, &parameters)?)?;
+        let parameters = [&sized(&[0; 16])[..], &EMPTY, &POLICY, &NULL, &SHA256];
+        let session = handle(&self.call(START_SESSION, &[NOBODY, NOBODY], None, &parameters)?)?;
+        self.call(POLICY_PCR, &[session], None, &[&EMPTY, &sealing::SELECTION])?;
+        let answer = self.call(POLICY_DIGEST, &[session], None, &[])?;
+        let (policy, _) = take_sized(&answer)?;
+        let parameters = [&sized(&sha256(&[policy]))[..], &RSASSA, &SHA256, &sized(&signature)];
+        let ticket = self.call(VERIFY_SIGNATURE, &[key], None, &parameters)?;
+        let parameters = [&sized(policy)[..], &EMPTY, &sized(&name(&signer)), &ticket];
+        self.call(POLICY_AUTHORIZE, &[session], None, &parameters).map(|_| session)
+    }
+
+    fn storage_key(&mut self) -> Result<u32, TpmError> {
+        let parameters = [&sized(&[0; 4])[..], &sized(&STORAGE_KEY), &UNRECORDED];
+        handle(&self.call(CREATE_PRIMARY, &[OWNER], Some(PASSWORD), &parameters)?)
+    }
+
+    /// The answer, behind its head.
+    fn call(
+        &mut self,
+        (code, what): Command,
+        handles: &[u32],
+        session: Option<u32>,
+        parameters: &[&[u8]],
+    ) -> Result<Vec<u8>, TpmError> {
+        /// `TPM_RC_YIELDED`, `TPM_RC_TESTING` and `TPM_RC_RETRY`: the kernel has tried for a while.
+        const AGAIN: [u32; 3] = [0x908, 0x90a, 0x922];
+        let mut body: Vec<u8> = handles.iter().flat_map(|handle| handle.to_be_bytes()).collect();
+        if let Some(session) = session {
+            // Without a nonce, attributes or a password.
+            body.extend([&9u32.to_be_bytes()[..], &session.to_be_bytes(), &[0; 5]].concat());
+        }
+        body.extend(parameters.concat());
+        let tag: u16 = if session.is_some() { 0x8002 } else { 0x8001 };
+        let length = u32::try_from(body.len() + 10).unwrap_or_default();
+        let command = [&tag.to_be_bytes()[..], &length.to_be_bytes(), &code.to_be_bytes(), &body];
+        let mut code = 0;
+        for _ in 0..3 {
+            self.0.write_all(&command.concat())?;
+            let mut answer = vec![0; 4096];
+            let length = self.0.read(&mut answer)?;
+            code = handle(answer.get(6..length).unwrap_or_default())?;
+            match code {
+                0 => return Ok(answer.get(10..length).unwrap_or_default().to_vec()),
+                code if AGAIN.contains(&code) => {}
+                _ => break,
+            }
+        }
+        Err(TpmError::Refused { what, code })
+    }
+}
+
+/// The key that has signed this image, as `TPMT_PUBLIC`.
+fn signer() -> Result<Vec<u8>, TpmError> {
+    let modulus = fs::read(sealing::SIGNER).map_err(|_| TpmError::Unsigned)?;
+    Ok([&SIGNING_KEY[..], &sized(&modulus)].concat())
+}
+
+/// Its signature of the policy that this image fulfils.
+fn signature() -> Option<Vec<u8>> {
+    #[derive(Deserialize)]
+    struct Banks {
+        sha256: Vec<Signed>,
+    }
+    #[derive(Deserialize)]
+    struct Signed {
+        sig: String,
+    }
+    let banks: Banks = serde_saphyr::from_str(&fs::read_to_string(SIGNATURE).ok()?).ok()?;
+    STANDARD.decode(&banks.sha256.first()?.sig).ok()
+}
+
+fn name(public: &[u8]) -> Vec<u8> {
+    [&SHA256[..], &sha256(&[public])].concat()
+}
+
+/// `TPM2B`: bytes behind their number.
+fn sized(bytes: &[u8]) -> Vec<u8> {
+    [&u16::try_from(bytes.len()).unwrap_or_default().to_be_bytes(), bytes].concat()
+}
+
+fn take_sized(bytes: &[u8]) -> Result<(&[u8], &[u8]), TpmError> {
+    let (length, rest) = bytes.split_first_chunk().ok_or(TpmError::Short)?;
+    rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(TpmError::Short)
+}
+
+fn handle(answer: &[u8]) -> Result<u32, TpmError> {
+    answer.first_chunk().copied().map(u32::from_be_bytes).ok_or(TpmError::Short)
+}

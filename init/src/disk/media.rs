@@ -1,0 +1,81 @@
+//! File systems that fill a whole drive and are known by their label: the installation medium, and cloud-init's NoCloud disk.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
+
+use podium_init::hardware;
+
+use crate::console::{chain, warn};
+use crate::modules::{ModuleList, ModuleLoader};
+
+/// What `podium image iso` makes.
+pub(crate) const INSTALLER: &str = "PODIUM";
+/// cloud-init's.
+pub(crate) const NO_CLOUD: &str = "CIDATA";
+
+/// Where a file system has a mark, the mark, where its label is and how long (ECMA-119, 8.4; Microsoft's "FAT Specification", 3.2, 3.3).
+const FORMATS: [(&str, usize, &[u8], usize, usize); 3] = [
+    ("iso9660", 0x8001, b"CD001", 0x8028, 32),
+    ("vfat", 0x36, b"FAT1", 0x2b, 11),
+    ("vfat", 0x52, b"FAT32", 0x47, 11),
+];
+const HEAD_BYTES: usize = 0x8800;
+
+/// One that can be mounted.
+pub(crate) struct Medium {
+    pub(crate) device: PathBuf,
+    pub(crate) file_system: &'static str,
+}
+
+/// The first with this label. What it takes to mount it is loaded.
+pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
+    let medium = hardware::drives().into_iter().find_map(|drive| {
+        let file_system = format_of(&head(&drive.path)?, label)?;
+        Some(Medium { device: drive.path.into(), file_system })
+    })?;
+    for list in [ModuleList::Esp, ModuleList::Medium] {
+        modules.load_list(list).iter().for_each(|failed| warn(&chain(failed)));
+    }
+    Some(medium)
+}
+
+/// Whether a drive that begins so is one of them, and so no disk.
+pub(super) fn is_one(head: &[u8]) -> bool {
+    [INSTALLER, NO_CLOUD].into_iter().any(|label| format_of(head, label).is_some())
+}
+
+fn head(path: &str) -> Option<Vec<u8>> {
+    // Without it an open tray is closed, and waited for.
+    let at_once = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
+    let file = File::options().read(true).custom_flags(at_once).open(path).ok()?;
+    let mut head = vec![0; HEAD_BYTES];
+    file.read_exact_at(&mut head, 0).ok().map(|()| head)
+}
+
+fn format_of(head: &[u8], label: &str) -> Option<&'static str> {
+    FORMATS.into_iter().find_map(|(name, mark_at, mark, label_at, length)| {
+        let found = head.get(label_at..label_at + length)?.trim_ascii_end();
+        let is_it = head.get(mark_at..)?.starts_with(mark);
+        (is_it && found.eq_ignore_ascii_case(label.as_bytes())).then_some(name)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use super::*;
+
+    #[test]
+    fn a_medium_is_known_by_its_whole_label() {
+        for (mebibytes, kind) in [(2, fatfs::FatType::Fat12), (40, fatfs::FatType::Fat32)] {
+            let mut disk = Cursor::new(vec![0; mebibytes << 20]);
+            let options = fatfs::FormatVolumeOptions::new().fat_type(kind).bytes_per_cluster(512);
+            fatfs::format_volume(&mut disk, options.volume_label(*b"cidata     ")).expect("made");
+            assert_eq!(format_of(disk.get_ref(), NO_CLOUD), Some("vfat"));
+            assert_eq!(format_of(disk.get_ref(), "CID"), None);
+        }
+        assert!(!is_one(&[0; HEAD_BYTES]) && !is_one(&[]));
+    }
+}

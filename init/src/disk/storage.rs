@@ -1,0 +1,70 @@
+//! The disks of `machine.disks`: each is one partition with the disk's name, mounted below `/var/mnt`. Only a blank disk becomes one.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use podium_init::config::Storage;
+
+use super::decide::{Contents, Disk, STATE_SECTORS_MIN};
+use super::ext4::{self, PartitionContents};
+use super::gpt::STORAGE_TYPE;
+use super::{scan, table};
+use crate::console::chain;
+
+const FOLDER: &str = "/var/mnt";
+
+/// Mounts one, after it is made if there is none; nothing happens if it is mounted. The folder is there only then, so that a volume
+/// of the type `Directory` does not fill STATE instead.
+pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
+    let folder = Path::new(FOLDER).join(&storage.name);
+    let device_of = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    if device_of(&folder).is_some_and(|own| Some(own) != device_of(Path::new(FOLDER))) {
+        return Ok(());
+    }
+    let _ = fs::remove_dir(&folder);
+    let device = find_or_make(storage)?;
+    let made = match ext4::probe(&device).map_err(|error| error.to_string())? {
+        PartitionContents::Ext4 => false,
+        PartitionContents::Foreign => return Err(format!("{} holds no ext4", device.display())),
+        PartitionContents::Empty => {
+            ext4::make(Path::new(ext4::TEMPLATE), &device).map_err(|error| chain(&error))?;
+            true
+        }
+    };
+    fs::create_dir_all(&folder)
+        .and_then(|()| ext4::mount(&device, &folder, c"errors=remount-ro", made))
+        .map_err(|error| {
+            let _ = fs::remove_dir(&folder);
+            format!("mounting {}: {error}", device.display())
+        })
+}
+
+fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
+    let drives = scan::drives();
+    if let Some(device) = drives.iter().find_map(|(_, disk)| partition(disk, &storage.name)) {
+        return Ok(device);
+    }
+    let (_, disk) = drives
+        .iter()
+        .filter(|(_, disk)| {
+            disk.contents == Contents::Blank && disk.sectors > STATE_SECTORS_MIN * 2
+        })
+        .find(|(drive, _)| storage.disk.means(drive))
+        .ok_or("no disk has this name, and no blank one of more than 1 GiB is meant")?;
+    let new = table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
+    let device = scan::partition_device(&disk.path, 1);
+    table::write(&disk.path, &new, disk.sectors)
+        .and_then(|()| table::blank(&device))
+        .map_err(|error| format!("writing to {}: {error}", disk.path))?;
+    Ok(device)
+}
+
+fn partition(disk: &Disk, name: &str) -> Option<PathBuf> {
+    let Contents::Partitioned(table, _) = &disk.contents else { return None };
+    let ours = table.partitions.iter().find(|partition| {
+        let called = String::from_utf16_lossy(&partition.name);
+        partition.kind == STORAGE_TYPE && called.trim_end_matches('\0') == name
+    })?;
+    Some(scan::partition_device(&disk.path, ours.number))
+}

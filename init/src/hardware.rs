@@ -1,0 +1,256 @@
+//! The machine's network cards, disks and processor, as the kernel shows them in `/sys` and `/proc`. Nothing is changed here.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// Node Feature Discovery's, so that manifests which were written for it find their nodes.
+const LABELS: &str = "feature.node.kubernetes.io";
+/// What programs are built for or made faster by: the kernel's word, and that of the label.
+const FEATURES: [(&str, &str); 12] = [
+    ("aes", "AESNI"),
+    ("amx_tile", "AMXTILE"),
+    ("avx", "AVX"),
+    ("avx2", "AVX2"),
+    ("avx512_vnni", "AVX512VNNI"),
+    ("avx512bw", "AVX512BW"),
+    ("avx512f", "AVX512F"),
+    ("fma", "FMA3"),
+    ("hypervisor", "HYPERVISOR"),
+    ("sha_ni", "SHA"),
+    ("svm", "SVM"),
+    ("vmx", "VMX"),
+];
+/// Classes of PCI devices that pods are placed by: network, display, coprocessors, accelerators.
+const CLASSES: [&str; 4] = ["02", "03", "0b40", "12"];
+
+/// A port of a network card.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Port {
+    /// As `eth0`; it may be another at the next boot.
+    pub name: String,
+    /// Its own, also in a bond: `52:54:00:12:34:56`.
+    pub mac: String,
+    /// As `e1000e`.
+    pub driver: String,
+    /// Where its card is, as `0000:03:00.1`.
+    pub pci: String,
+    /// Whether it is in a bond.
+    pub is_bonded: bool,
+}
+
+/// A whole disk, or a drive for media.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drive {
+    /// As `/dev/sda`; it may be another at the next boot.
+    pub path: String,
+    /// Its size.
+    pub bytes: u64,
+    /// As its maker calls it.
+    pub model: String,
+    /// Its own number.
+    pub serial: String,
+    /// What it is.
+    pub kind: DriveKind,
+    /// Whether it can be written to, and not be taken out.
+    pub is_fixed: bool,
+}
+
+/// How a disk keeps its data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DriveKind {
+    /// It turns, or does not say.
+    #[default]
+    Hdd,
+    /// Flash, behind SATA or SAS.
+    Ssd,
+    /// Flash, on PCI.
+    Nvme,
+}
+
+impl Port {
+    /// The link of this name, if hardware is behind it.
+    pub fn named(name: &str) -> Option<Self> {
+        let folder = Path::new("/sys/class/net").join(name);
+        let device = fs::canonicalize(folder.join("device")).ok()?;
+        let own = text(&folder.join("bonding_slave/perm_hwaddr"));
+        let is_pci = |name: &String| matches("????:??:??.?", name);
+        Some(Self {
+            name: name.to_owned(),
+            is_bonded: !own.is_empty(),
+            mac: if own.is_empty() { text(&folder.join("address")) } else { own },
+            driver: fs::read_link(device.join("driver")).map(|it| last(&it)).unwrap_or_default(),
+            pci: device.ancestors().map(last).find(is_pci).unwrap_or_default(),
+        })
+    }
+}
+
+impl Drive {
+    /// The size of its sectors, by which its partition table counts.
+    pub fn sector_bytes(&self) -> Option<u64> {
+        let folder = Path::new("/sys/block").join(last(Path::new(&self.path)));
+        text(&folder.join("queue/logical_block_size")).parse().ok()
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} (mac {}, driver {}, pci {})", self.name, self.mac, self.driver, self.pci)
+    }
+}
+
+impl fmt::Display for Drive {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = format!("{:?}", self.kind).to_lowercase();
+        write!(out, "{} ({:.1} GB, {kind}", self.path, self.bytes as f64 / 1e9)?;
+        for (what, value) in [("model", &self.model), ("serial", &self.serial)] {
+            if !value.is_empty() {
+                write!(out, ", {what} {value}")?;
+            }
+        }
+        write!(out, ")")
+    }
+}
+
+/// All ports, by name.
+pub fn ports() -> Vec<Port> {
+    entries("/sys/class/net").iter().filter_map(|folder| Port::named(&last(folder))).collect()
+}
+
+/// All drives that hold something, by name.
+pub fn drives() -> Vec<Drive> {
+    entries("/sys/block").iter().filter_map(|folder| drive(folder)).collect()
+}
+
+fn drive(folder: &Path) -> Option<Drive> {
+    let (name, read) = (last(folder), |file: &str| text(&folder.join(file)));
+    let sectors: u64 = read("size").parse().ok()?;
+    if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" {
+        return None;
+    }
+    // SCSI has it in a page of its own, behind four bytes.
+    let page = fs::read(folder.join("device/vpd_pg80")).unwrap_or_default();
+    let serials = [read("serial"), read("device/serial"), plain(page.get(4..).unwrap_or_default())];
+    let kind = match read("queue/rotational").as_str() {
+        _ if name.starts_with("nvme") => DriveKind::Nvme,
+        "0" => DriveKind::Ssd,
+        _ => DriveKind::Hdd,
+    };
+    Some(Drive {
+        path: format!("/dev/{name}"),
+        bytes: sectors * 512,
+        model: read("device/model"),
+        serial: serials.into_iter().find(|serial| !serial.is_empty()).unwrap_or_default(),
+        kind,
+        is_fixed: read("removable") == "0" && read("ro") == "0",
+    })
+}
+
+/// What the firmware says of the machine, as its `sys_vendor`.
+pub fn firmware_says(what: &str) -> String {
+    text(&Path::new("/sys/class/dmi/id").join(what))
+}
+
+/// The machine in one line.
+pub fn summary() -> String {
+    let made = ["sys_vendor", "product_name", "product_serial"].map(firmware_says).join(" ");
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let memory = rustix::system::sysinfo();
+    let mebibytes = (memory.totalram * u64::from(memory.mem_unit)) >> 20;
+    format!("{}, {processors} processors, {mebibytes} MiB", made.trim())
+}
+
+/// The labels by which pods may ask for this machine's hardware; each is `true`.
+pub fn labels() -> BTreeSet<String> {
+    let device = |folder: &PathBuf| ["class", "vendor"].map(|file| text(&folder.join(file)));
+    let devices: Vec<_> = entries("/sys/bus/pci/devices").iter().map(device).collect();
+    labels_of(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default(), &drives(), &devices)
+}
+
+fn labels_of(processors: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTreeSet<String> {
+    let flags = processors.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
+    let features = FEATURES.iter().filter(|(flag, _)| flags.split(' ').any(|it| it == *flag));
+    let features = features.map(|(_, name)| format!("cpu-cpuid.{name}"));
+    let kinds = drives.iter().filter(|drive| drive.is_fixed).flat_map(|drive| match drive.kind {
+        DriveKind::Hdd => ["rotationaldisk"].as_slice(),
+        DriveKind::Ssd => &["nonrotationaldisk"],
+        DriveKind::Nvme => &["nonrotationaldisk", "nvme"],
+    });
+    let devices = devices.iter().filter_map(|[class, vendor]| {
+        let (class, vendor) = (class.get(2..6)?, vendor.get(2..)?);
+        let counts = CLASSES.iter().any(|wanted| class.starts_with(wanted));
+        counts.then(|| format!("pci-{class}_{vendor}.present"))
+    });
+    let all = features.chain(kinds.map(|kind| format!("storage-{kind}"))).chain(devices);
+    all.map(|name| format!("{LABELS}/{name}")).collect()
+}
+
+fn entries(folder: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+fn last(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn text(file: &Path) -> String {
+    plain(&fs::read(file).unwrap_or_default())
+}
+
+/// What a device says of itself goes to consoles.
+fn plain(bytes: &[u8]) -> String {
+    let letters = bytes.iter().filter(|byte| byte.is_ascii_graphic() || **byte == b' ');
+    letters.map(|byte| char::from(*byte)).collect::<String>().trim().to_owned()
+}
+
+/// A shell glob with `*`, `?` and `[…]`, as the kernel writes them into aliases.
+pub fn matches(pattern: &str, text: &str) -> bool {
+    fn go(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern.split_first(), text.split_first()) {
+            (None, None) => true,
+            (Some((b'*', rest)), _) => {
+                go(rest, text) || text.split_first().is_some_and(|(_, later)| go(pattern, later))
+            }
+            (Some((b'?', rest)), Some((_, later))) => go(rest, later),
+            (Some((b'[', rest)), Some((byte, later))) => {
+                let Some(end) = rest.iter().position(|byte| *byte == b']') else { return false };
+                let (set, rest) = rest.split_at(end);
+                in_set(set, *byte) && go(rest.get(1..).unwrap_or_default(), later)
+            }
+            (Some((wanted, rest)), Some((byte, later))) => wanted == byte && go(rest, later),
+            (Some(_), None) | (None, Some(_)) => false,
+        }
+    }
+    fn in_set(set: &[u8], byte: u8) -> bool {
+        let range = set
+            .windows(3)
+            .any(|window| matches!(window, [from, b'-', to] if (*from..=*to).contains(&byte)));
+        range || set.contains(&byte)
+    }
+    go(pattern.as_bytes(), text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_name_features_kinds_of_disks_and_devices_that_pods_ask_for() {
+        let drive = |kind, is_fixed| Drive { kind, is_fixed, ..Drive::default() };
+        let drives = [drive(DriveKind::Nvme, true), drive(DriveKind::Hdd, false)];
+        let devices = [["0x030200", "0x10de"], ["0x060100", "0x8086"]].map(|it| it.map(From::from));
+        let labels = labels_of("model\t: 1\nflags\t\t: fpu avx2 avx512fp\n", &drives, &devices);
+        let names: Vec<_> = labels.iter().filter_map(|it| it.strip_prefix(LABELS)).collect();
+        let expected = [
+            "/cpu-cpuid.AVX2",
+            "/pci-0302_10de.present",
+            "/storage-nonrotationaldisk",
+            "/storage-nvme",
+        ];
+        assert_eq!(names, expected);
+    }
+}

@@ -1,0 +1,192 @@
+//! Podium onto a disk, on a machine that was started from a medium or the network and has it on none.
+//!
+//! ```text
+//!  no disk has STATE ── drives are quiet ──► a disk is chosen ──► [`child`] writes it ──► STATE, with the config ──► reboot
+//! ```
+//!
+//! A machine that has Podium on a disk never installs, whatever its config says: a medium that is left in its drive does no harm.
+
+use std::io::Read as _;
+use std::process::{ChildStderr, Command, Stdio};
+use std::time::Duration;
+
+use podium_init::config::{Install, Machine};
+use podium_init::hardware::Drive;
+use podium_init::maintenance;
+
+use crate::console::{chain, say, warn};
+use crate::disk::decide::{Contents, Disk};
+use crate::disk::gpt::SECTOR;
+use crate::disk::vault::Head;
+use crate::disk::{media, scan};
+use crate::modules::ModuleLoader;
+
+pub(crate) mod child;
+
+/// Disks behind USB and RAID controllers come one after the other, and one that is still to come may be the better, or have Podium.
+const QUIET: Duration = Duration::from_secs(3);
+/// The EFI system partition and the least STATE, with room for one image of a container.
+const BYTES_MIN: u64 = 1 << 30;
+
+/// How far the installation is.
+#[derive(Debug, Default)]
+pub(crate) enum Installer {
+    #[default]
+    Idle,
+    Due(Duration),
+    Writing {
+        pid: u32,
+        disk: String,
+        complaints: Option<ChildStderr>,
+    },
+    /// With why, until there are other drives.
+    Refused(String),
+}
+
+impl Installer {
+    /// It begins when no drive has come for a while.
+    pub(crate) fn want(&mut self, now: Duration) {
+        if self.pid().is_none() {
+            *self = Self::Due(now + QUIET);
+        }
+    }
+
+    /// When to come back with [`Installer::begin`].
+    pub(crate) fn next_wake(&self) -> Option<Duration> {
+        match self {
+            Self::Due(at) => Some(*at),
+            Self::Idle | Self::Writing { .. } | Self::Refused(_) => None,
+        }
+    }
+
+    /// The child, while there is one.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        match self {
+            Self::Writing { pid, .. } => Some(*pid),
+            Self::Idle | Self::Due(_) | Self::Refused(_) => None,
+        }
+    }
+
+    /// Starts the child, or says why not.
+    pub(crate) fn begin(&mut self, machine: &Machine, modules: &mut ModuleLoader) {
+        let started = plan(machine, modules).and_then(|(drive, source)| {
+            say(&format!("installing to {drive}"));
+            let mut command = Command::new("/init");
+            command.args(["install", &drive.path, &source]).env_clear();
+            let child = crate::spawn::spawn(command.stdin(Stdio::null()).stderr(Stdio::piped()));
+            let mut child = child.map_err(|error| error.to_string())?;
+            Ok(Self::Writing { pid: child.id(), disk: drive.path, complaints: child.stderr.take() })
+        });
+        *self = started.unwrap_or_else(Self::refused);
+    }
+
+    /// The child has ended. The disk that has Podium now, if it has done its work.
+    pub(crate) fn exited(&mut self, succeeded: bool) -> Option<String> {
+        let Self::Writing { disk, complaints, .. } = std::mem::take(self) else { return None };
+        if succeeded {
+            return Some(disk);
+        }
+        let mut said = String::new();
+        let _ = complaints.map(|mut pipe| pipe.read_to_string(&mut said));
+        *self = Self::refused(format!("{disk}: {}", said.trim()));
+        None
+    }
+
+    fn refused(why: String) -> Self {
+        let why = format!("not installed: {why}");
+        warn(&why);
+        Self::Refused(why)
+    }
+}
+
+/// The disk that would be taken, and the file or medium with the image. All that can be known before a disk is touched is looked at.
+pub(crate) fn plan(
+    machine: &Machine,
+    modules: &mut ModuleLoader,
+) -> Result<(Drive, String), String> {
+    let install = machine.install.as_ref().ok_or("the config has no machine.install")?;
+    let drive = choose(&scan::drives(), install)?.clone();
+    if let Some(bytes) = drive.sector_bytes().filter(|bytes| *bytes != SECTOR) {
+        return Err(format!("{drive} has sectors of {bytes} bytes; Podium needs {SECTOR}"));
+    }
+    if let Some(encryption) = &machine.encryption {
+        let head = Head::new(encryption, modules);
+        head.map_err(|error| format!("machine.state.encryption: {}", chain(&error)))?;
+    }
+    if std::path::Path::new(maintenance::IMAGE).exists() {
+        return Ok((drive, maintenance::IMAGE.to_owned()));
+    }
+    let medium = media::find(media::INSTALLER, modules).ok_or(
+        "there is no image to install: boot from `podium image iso`, or send it with `podium machine setup --image`",
+    )?;
+    Ok((drive, medium.device.display().to_string()))
+}
+
+/// The smallest blank disk that is meant: the large ones are for data. One that is not blank only if that is said, and it alone is meant.
+fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Drive, String> {
+    let is_meant =
+        |(drive, _): &&(Drive, Disk)| drive.bytes >= BYTES_MIN && install.disk.means(drive);
+    let meant: Vec<_> = drives.iter().filter(is_meant).collect();
+    let blank = meant.iter().filter(|(_, disk)| disk.contents == Contents::Blank);
+    if let Some((drive, _)) = blank.min_by_key(|(drive, _)| drive.bytes) {
+        return Ok(drive);
+    }
+    let list = |drives: Vec<&(Drive, Disk)>| {
+        let all: Vec<String> = drives.iter().map(|(drive, _)| drive.to_string()).collect();
+        if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+    };
+    match meant.as_slice() {
+        [] => Err(format!(
+            "machine.install.disk means no disk of 1 GiB or more; the machine has {}",
+            list(drives.iter().collect())
+        )),
+        [(drive, _)] if install.wipe => Ok(drive),
+        [(drive, disk)] => {
+            let what = match &disk.contents {
+                Contents::Foreign(what) => what,
+                Contents::Partitioned(..) | Contents::Blank => "it has partitions",
+            };
+            Err(format!("{drive} holds data ({what}); `machine.install.wipe: true` destroys it"))
+        }
+        _ => Err(format!(
+            "machine.install.disk means several disks, and all hold data; name one of {}",
+            list(meant)
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_init::config::DriveMatch;
+
+    use super::*;
+
+    fn chosen(disks: &[(&str, u64, bool)], path: &str, wipe: bool) -> Result<String, String> {
+        let disk = |(path, gibibytes, is_blank): &(&str, u64, bool)| {
+            let contents =
+                if *is_blank { Contents::Blank } else { Contents::Foreign("XFS".into()) };
+            let drive = Drive { path: (*path).into(), bytes: gibibytes << 30, ..Drive::default() };
+            (drive, Disk { path: (*path).into(), sectors: gibibytes << 21, contents })
+        };
+        let drives: Vec<_> = disks.iter().map(disk).collect();
+        let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };
+        choose(&drives, &Install { disk, wipe, image: None }).map(|drive| drive.path.clone())
+    }
+
+    #[test]
+    fn data_is_destroyed_only_on_one_disk_that_is_named_and_only_if_that_is_said() {
+        let disks =
+            [("a", 0, true), ("b", 8, false), ("c", 900, true), ("d", 9, true), ("e", 9, false)];
+        assert_eq!(chosen(&disks, "*", false), Ok("d".into()));
+        assert_eq!(chosen(&disks, "*", true), Ok("d".into()), "a blank one comes first");
+        assert_eq!(chosen(&disks, "b", true), Ok("b".into()));
+        for (path, wipe, said) in [
+            ("b", false, "b (8.6 GB, hdd) holds data (XFS); `machine.install.wipe: true`"),
+            ("[be]", true, "machine.install.disk means several disks"),
+            ("a", true, "machine.install.disk means no disk of 1 GiB or more; the machine has a ("),
+        ] {
+            let refusal = chosen(&disks, path, wipe).expect_err(path);
+            assert!(refusal.starts_with(said), "{refusal}");
+        }
+    }
+}

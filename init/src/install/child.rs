@@ -1,0 +1,86 @@
+//! `init install DISK SOURCE`: the boot manager, the image and a partition table onto a disk. A medium may take minutes to read, and
+//! PID 1 feeds the watchdog meanwhile.
+//!
+//! The table comes last, and the disk's ends are zero until then: a power cut leaves a blank disk, or one that boots.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+
+use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
+use podium_init::slots::{Partition, Rename, Tries};
+
+use crate::console::chain;
+use crate::disk::ext4::{self, BLOCK_BYTES};
+use crate::disk::gpt::{ESP_TYPE, SECTOR, STATE_NAME, STATE_TYPE};
+use crate::disk::{scan, table};
+use crate::esp;
+use crate::release::Release;
+
+/// An EFI system partition with the boot manager and no image, in the form of STATE's template.
+const TEMPLATE: &str = "/lib/podium/esp.template";
+/// On the installation medium.
+const IMAGE: &str = "podium.efi";
+/// Of a partition, so much is made zero: tables and folders of FAT are in it, and whatever tells a file system.
+const CLEARED_BYTES: u64 = 8 << 20;
+
+/// What went wrong goes to standard error.
+pub(crate) fn run() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(2).collect();
+    let done = match arguments.as_slice() {
+        [disk, medium] if medium.starts_with("/dev/") => {
+            esp::with_mounted(Path::new(medium), "iso9660", |it| install(disk, &it.join(IMAGE)))
+        }
+        [disk, file] => install(disk, Path::new(file)),
+        _ => Err(io::Error::other("a disk and an image are needed")),
+    };
+    done.map_or_else(
+        |error| {
+            eprintln!("{}", chain(&error));
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+fn install(path: &str, image: &Path) -> io::Result<()> {
+    let (disk, image) = (Path::new(path), File::open(image)?);
+    let version = version_of(&image)?;
+    let template = fs::read(TEMPLATE)?;
+    let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
+    let sectors = scan::bytes_of(disk) / SECTOR;
+    let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES / SECTOR));
+    let new = table::new(sectors, &[esp, (STATE_TYPE, STATE_NAME, None)]);
+    let start = new.partitions.first().map_or(0, |esp| esp.first * SECTOR);
+
+    table::blank(disk)?;
+    for partition in &new.partitions {
+        table::zero(disk, partition.first * SECTOR, CLEARED_BYTES)?;
+    }
+    let file = File::options().write(true).open(disk)?;
+    for (number, block) in blocks {
+        file.write_all_at(block, start + u64::from(number) * BLOCK_BYTES)?;
+    }
+    let staged = Partition::open_inside(disk, start).and_then(|mut slots| {
+        slots.stage(version, &image)?;
+        // On trial, so that the first boot shows whether the firmware counts.
+        slots.rename(&[Rename { version, tries: Some(Tries::NEW) }])
+    });
+    staged.map_err(|error| io::Error::other(chain(&error)))?;
+    table::write(path, &new, sectors)
+}
+
+/// The boot manager and the TPM's policy are this image's, so no other one is installed.
+fn version_of(image: &File) -> io::Result<OsVersion> {
+    let mut head = Vec::new();
+    image.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
+    let unfit =
+        |why: String| io::Error::other(format!("the image is not the one that runs: {why}"));
+    let version = Manifest::read(&head).map_err(|error| unfit(error.to_string()))?.version;
+    match Release::read().version == version.to_string() {
+        true => Ok(version),
+        false => Err(unfit(format!("it is {version}"))),
+    }
+}

@@ -1,0 +1,185 @@
+//! Serves firmware: says which file to boot ([`podium_link::pxe`]), and sends it by TFTP or HTTP.
+//!
+//! On threads of their own, which wait for disks and for firmware: the node's two are for the cluster.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use podium_link::dhcp::message::{CLIENT_PORT, SERVER_PORT};
+use podium_link::pxe::{self, Port};
+use podium_link::tftp::{self, Transfer};
+use socket2::Type;
+use tokio::sync::{Semaphore, watch};
+
+use super::{datagrams, first_v4, on_link};
+
+/// Plain HTTP: firmware knows no authority of ours, and looks at the image's own signature.
+const HTTP_PORT: u16 = 6446;
+/// A rack that is switched on at once. Who finds no place asks again.
+const TRANSFERS_MAX: usize = 32;
+/// Until a packet is taken for lost, and how often it is sent.
+const SILENCE: Duration = Duration::from_secs(1);
+const TRIES: u32 = 6;
+/// For a whole transfer: slow firmware needs a minute.
+const PATIENCE: Duration = Duration::from_secs(600);
+const HEAD_BYTES_MAX: u64 = 4096;
+
+/// The file, and the places of those who get it.
+#[derive(Clone)]
+struct Image {
+    file: Arc<File>,
+    bytes: u64,
+    places: Arc<Semaphore>,
+}
+
+/// From now on, for as long as the process lives.
+pub(super) fn serve(
+    link: &str,
+    file: File,
+    addresses: watch::Receiver<Vec<IpAddr>>,
+) -> io::Result<()> {
+    let places = Arc::new(Semaphore::new(TRANSFERS_MAX));
+    let image = Image { bytes: file.metadata()?.len(), file: Arc::new(file), places };
+    for (number, port) in [(SERVER_PORT, Port::Dhcp), (pxe::BOOT_SERVICE_PORT, Port::BootService)] {
+        let addresses = addresses.clone();
+        hear(datagrams(link, number)?, move |socket, question, from| {
+            let own = first_v4(&addresses);
+            let Some(answer) = own.and_then(|own| pxe::answer(question, port, own, HTTP_PORT))
+            else {
+                return;
+            };
+            let everybody = SocketAddr::from((Ipv4Addr::BROADCAST, CLIENT_PORT));
+            // What is lost is asked for again.
+            let _ = socket.send_to(&answer, if port == Port::Dhcp { everybody } else { from });
+        })?;
+    }
+    let by_tftp = image.clone();
+    hear(datagrams(link, tftp::PORT)?, move |_, request, from| {
+        if let Some(transfer) = Transfer::requested(request, by_tftp.bytes) {
+            by_tftp.beside(from, move |image| image.by_tftp(transfer, from));
+        }
+    })?;
+    let listener = on_link(link, Type::STREAM, HTTP_PORT)?;
+    listener.listen(64)?;
+    let listener = TcpListener::from(listener);
+    spawn(move || {
+        loop {
+            match listener.accept() {
+                Ok((stream, from)) => image.beside(from, |image| image.by_http(stream)),
+                Err(_) => thread::sleep(SILENCE),
+            }
+        }
+    })
+}
+
+fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    thread::Builder::new().name("netboot".to_owned()).spawn(work).map(drop)
+}
+
+fn hear(
+    socket: UdpSocket,
+    take: impl Fn(&UdpSocket, &[u8], SocketAddr) + Send + 'static,
+) -> io::Result<()> {
+    spawn(move || {
+        let mut datagram = [0; 1500];
+        loop {
+            match socket.recv_from(&mut datagram) {
+                Ok((length, from)) => {
+                    take(&socket, datagram.get(..length).unwrap_or_default(), from);
+                }
+                Err(_) => thread::sleep(SILENCE),
+            }
+        }
+    })
+}
+
+impl Image {
+    /// Runs a transfer, if there is a place for it. It says whether the file has arrived.
+    fn beside(
+        &self,
+        to: SocketAddr,
+        send: impl FnOnce(&Self) -> io::Result<bool> + Send + 'static,
+    ) {
+        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return };
+        let image = self.clone();
+        let _ = spawn(move || {
+            match send(&image) {
+                Ok(true) => tracing::info!("{} was given the image", to.ip()),
+                Ok(false) => {}
+                Err(error) => tracing::debug!(%to, %error, "the image was not sent"),
+            }
+            drop(place);
+        });
+    }
+
+    fn read(&self, part: Range<u64>) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; usize::try_from(part.end - part.start).map_err(io::Error::other)?];
+        self.file.read_exact_at(&mut bytes, part.start).map(|()| bytes)
+    }
+
+    fn by_tftp(&self, mut transfer: Transfer, to: SocketAddr) -> io::Result<bool> {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.connect(to)?;
+        socket.set_read_timeout(Some(SILENCE))?;
+        if transfer.file != pxe::FILE {
+            return socket.send(tftp::NOT_FOUND).map(|_| false);
+        }
+        let (begun, mut tries, mut heard) = (Instant::now(), 0, [0; 512]);
+        while tries < TRIES && begun.elapsed() < PATIENCE {
+            let due = transfer.due();
+            if due.is_empty() {
+                return Ok(true);
+            }
+            for (head, part) in due {
+                socket.send(&[head, self.read(part)?].concat())?;
+            }
+            let sent = Instant::now();
+            tries += 1;
+            while tries > 0 && sent.elapsed() < SILENCE {
+                match socket.recv(&mut heard).map(|length| transfer.hear(heard.split_at(length).0))
+                {
+                    Ok(Some(true)) => tries = 0,
+                    Ok(Some(false)) => {}
+                    // So firmware ends the request by which it asks for the size.
+                    Ok(None) => return Ok(false),
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Err(ErrorKind::TimedOut.into())
+    }
+
+    /// Firmware asks for the size and then for the file, on one connection.
+    fn by_http(&self, mut stream: TcpStream) -> io::Result<bool> {
+        stream.set_read_timeout(Some(SILENCE * TRIES))?;
+        stream.set_write_timeout(Some(SILENCE * TRIES * 5))?;
+        let mut lines = BufReader::new(stream.try_clone()?.take(HEAD_BYTES_MAX)).lines();
+        let begun = Instant::now();
+        while let Some(request) = lines.next().transpose()? {
+            while lines.next().transpose()?.is_some_and(|header| !header.is_empty()) {}
+            let words: Vec<&str> = request.split(' ').collect();
+            let &[method @ ("GET" | "HEAD"), path, _] = words.as_slice() else { break };
+            if path.strip_prefix('/') != Some(pxe::FILE) {
+                break;
+            }
+            let head = "HTTP/1.1 200 OK\r\nContent-Type: application/efi\r\nContent-Length:";
+            stream.write_all(format!("{head} {}\r\n\r\n", self.bytes).as_bytes())?;
+            if method == "GET" {
+                for at in
+                    (0..self.bytes).step_by(1 << 16).take_while(|_| begun.elapsed() < PATIENCE)
+                {
+                    stream.write_all(&self.read(at..self.bytes.min(at + (1 << 16)))?)?;
+                }
+                return Ok(begun.elapsed() < PATIENCE);
+            }
+        }
+        stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").map(|()| false)
+    }
+}

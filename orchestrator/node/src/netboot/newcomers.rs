@@ -1,0 +1,203 @@
+//! Machines that call out for a config: each becomes a Machine that waits, and is given the cluster's secrets when that is approved.
+//!
+//! All that one says is a stranger's word. An approval is for the key that stood in the Machine then, and for no other.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use podium_api::client::SharedClient;
+use podium_init::config::document;
+use podium_init::maintenance::{Answer, Ask, CALL, Description};
+use podium_peer::setup::{self, End, PORT};
+use podium_store::StoreHandle;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::machine::{MachineSpec, Newcomer};
+use podium_types::{Machine, ObjectKey, Step};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::{IMAGE, datagrams, first_v4};
+
+/// More Machines that wait are nobody's new servers, and the store is not a stranger's to fill.
+const WAITING_MAX: usize = 64;
+/// Of what a machine says of its hardware.
+const HARDWARE_LETTERS_MAX: usize = 1000;
+/// After a call, in which the same machine is not heard.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// A voter that lets them in.
+pub(super) struct Desk {
+    pub(super) client: SharedClient,
+    pub(super) state: Arc<dyn StoreHandle>,
+    pub(super) addresses: watch::Receiver<Vec<IpAddr>>,
+    /// Its own, as it was written.
+    pub(super) config: String,
+}
+
+/// What is done about a call.
+#[derive(Debug, PartialEq, Eq)]
+enum Next {
+    Nothing,
+    /// Its Machine is to say so, and not to be approved.
+    Note,
+    Admit,
+}
+
+/// `known`: the Machine of the name that it says it has.
+fn plan(known: Option<&MachineSpec>, seen: &Newcomer, waiting: impl FnOnce() -> usize) -> Next {
+    match known.map(|spec| spec.newcomer.as_ref().filter(|_| spec.waits())) {
+        None if waiting() < WAITING_MAX => Next::Note,
+        // There is no room, or the name is a member's.
+        None | Some(None) => Next::Nothing,
+        Some(Some(known)) if known.fingerprint != seen.fingerprint => Next::Note,
+        Some(Some(known)) if known.approved => Next::Admit,
+        Some(Some(_)) => Next::Nothing,
+    }
+}
+
+impl Desk {
+    /// Returns only if it cannot listen.
+    pub(super) async fn run(self, link: &str) -> anyhow::Result<()> {
+        let socket = datagrams(link, PORT)?;
+        socket.set_nonblocking(true)?;
+        let socket = tokio::net::UdpSocket::from_std(socket)?;
+        let (desk, end) = (Arc::new(self), End::new()?);
+        let mut busy: BTreeMap<IpAddr, JoinHandle<()>> = BTreeMap::new();
+        let mut heard = [0; 64];
+        loop {
+            let (length, from) = socket.recv_from(&mut heard).await?;
+            busy.retain(|_, task| !task.is_finished());
+            if heard.get(..length) != Some(CALL) || busy.len() >= WAITING_MAX {
+                continue;
+            }
+            let (desk, end, address) = (Arc::clone(&desk), end.clone(), (from.ip(), PORT).into());
+            busy.entry(from.ip()).or_insert_with(|| {
+                tokio::spawn(async move {
+                    if let Err(error) = desk.answer(&end, address).await {
+                        tracing::debug!(%address, "a call was not answered: {error:#}");
+                    }
+                    tokio::time::sleep(PAUSE).await;
+                })
+            });
+        }
+    }
+
+    async fn answer(&self, end: &End, address: SocketAddr) -> anyhow::Result<()> {
+        let session = end.meet(address).await?;
+        let fingerprint = setup::shown(session.fingerprint);
+        let Answer::Description(description) = setup::ask(session, &Ask::Describe, &[]).await?
+        else {
+            bail!("it does not say what it is");
+        };
+        let (name, hardware) = (description.hostname.clone(), hardware(&description));
+        let mut seen = Newcomer {
+            address: address.ip().to_string(),
+            fingerprint,
+            hardware,
+            ..Newcomer::default()
+        };
+        let key = ObjectKey::new(resources::MACHINES, "", name.clone());
+        let known = self.client.get(&key).await?;
+        let spec =
+            known.as_ref().map(|it| serde_json::from_value(it["spec"].clone())).transpose()?;
+        match plan(spec.as_ref(), &seen, || self.waiting()) {
+            Next::Nothing => return Ok(()),
+            Next::Note => tracing::info!("{name:?} at {} waits for approval", seen.address),
+            Next::Admit => match self.admit(end, address, &name, &seen.fingerprint).await? {
+                None => return Ok(()),
+                refusal => seen.refusal = refusal,
+            },
+        }
+        let step = match known {
+            Some(mut object) => {
+                object["spec"]["newcomer"] = json!(seen);
+                Step::Update { key, subresource: None, object }
+            }
+            None => {
+                let object = json!({
+                    "apiVersion": "podium.dev/v1", "kind": "Machine",
+                    "metadata": {"name": name}, "spec": {"newcomer": seen},
+                });
+                Step::Create { resource: resources::MACHINES, object }
+            }
+        };
+        Ok(self.client.call(step).await.map(drop)?)
+    }
+
+    /// Why the machine does not take its config, if it does not. That another voter was faster is no refusal.
+    async fn admit(
+        &self,
+        end: &End,
+        address: SocketAddr,
+        name: &str,
+        fingerprint: &str,
+    ) -> anyhow::Result<Option<String>> {
+        let own = first_v4(&self.addresses).context("this machine has no address")?;
+        let config = document::for_newcomer(&self.config, name, own.into());
+        let text = config.context("the config boots nobody")?.to_yaml()?;
+        let image = tokio::fs::read(IMAGE).await?;
+        let asks = [
+            (Ask::Image { bytes: image.len() as u64 }, image.as_slice()),
+            (Ask::Config { text, dry_run: false }, &[]),
+        ];
+        for (ask, bytes) in asks {
+            match setup::ask(end.reach(address, fingerprint).await?, &ask, bytes).await? {
+                Answer::Done(said) => tracing::info!("{name} is approved, and {}", plain(&said)),
+                Answer::Refused(why) => return Ok(Some(plain(&why))),
+                Answer::Taken | Answer::Description(_) => break,
+            }
+        }
+        Ok(None)
+    }
+
+    fn waiting(&self) -> usize {
+        let view = self.state.local();
+        let machines = ObjectKey::prefix(&resources::MACHINES, None);
+        let all = view.range(&machines);
+        let all = all.filter_map(|record| serde_json::from_slice::<Machine>(&record.value).ok());
+        all.filter(|machine| machine.spec.waits()).count()
+    }
+}
+
+fn hardware(description: &Description) -> String {
+    let drives = description.drives.iter().map(ToString::to_string);
+    let parts = drives.chain(description.ports.iter().map(ToString::to_string));
+    plain(
+        &std::iter::once(description.hardware.clone()).chain(parts).collect::<Vec<_>>().join("; "),
+    )
+}
+
+fn plain(text: &str) -> String {
+    text.chars().filter(|letter| !letter.is_control()).take(HARDWARE_LETTERS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_key_that_was_approved_is_admitted_and_no_member_is_touched() {
+        let with = |fingerprint: &str, approved| Newcomer {
+            fingerprint: fingerprint.to_owned(),
+            approved,
+            ..Newcomer::default()
+        };
+        let waits = |newcomer| MachineSpec { newcomer: Some(newcomer), ..MachineSpec::default() };
+        let joined = MachineSpec { identity_key: Some("key".into()), ..waits(with("a", true)) };
+        for (known, waiting, expected) in [
+            (None, 0, Next::Note),
+            (None, WAITING_MAX, Next::Nothing),
+            (Some(waits(with("a", false))), 1, Next::Nothing),
+            (Some(waits(with("a", true))), 1, Next::Admit),
+            (Some(waits(with("b", true))), 1, Next::Note),
+            (Some(joined), 0, Next::Nothing),
+            (Some(MachineSpec::default()), 0, Next::Nothing),
+        ] {
+            assert_eq!(plan(known.as_ref(), &with("a", true), || waiting), expected, "{known:?}");
+        }
+    }
+}

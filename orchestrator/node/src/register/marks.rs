@@ -1,0 +1,66 @@
+//! The labels and taints that a node gives itself, by its hardware and its config.
+
+use std::collections::BTreeMap;
+
+use podium_init::config::{Machine, Taint};
+use podium_init::hardware;
+use podium_types::object;
+use serde_json::{Value, json};
+
+/// The names of the labels that the node has given itself: those go when they are not true any more, and others' stay.
+const OWN: &str = "podium.dev/own-labels";
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Marks {
+    labels: BTreeMap<String, String>,
+    taints: Vec<Taint>,
+}
+
+impl Marks {
+    /// Of this machine.
+    pub(crate) fn of(machine: &Machine) -> Self {
+        let hardware = hardware::labels().into_iter().map(|name| (name, "true".to_owned()));
+        let labels = hardware.chain(machine.labels.clone()).collect();
+        Self { labels, taints: machine.taints.clone() }
+    }
+
+    /// Whether the Node lacked any.
+    pub(super) fn put_on(&self, node: &mut Value) -> bool {
+        let before = node.clone();
+        let had = object::str_at(&before, &["metadata", "annotations", OWN]).unwrap_or_default();
+        let labels = object::map_of(&mut node["metadata"]["labels"]);
+        labels.retain(|name, _| !had.split(',').any(|own| own == name));
+        labels.extend(self.labels.iter().map(|(name, value)| (name.clone(), json!(value))));
+        let names: Vec<&str> = self.labels.keys().map(String::as_str).collect();
+        node["metadata"]["annotations"][OWN] = json!(names.join(","));
+        for Taint { key, value, effect } in &self.taints {
+            let mut taints = object::list_at(node, &["spec", "taints"]).to_vec();
+            if !taints.iter().any(|it| it["key"] == *key && it["effect"] == *effect) {
+                taints.push(json!({"key": key, "value": value, "effect": effect}));
+                node["spec"]["taints"] = json!(taints);
+            }
+        }
+        *node != before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_labels_come_and_go_and_what_others_have_put_there_stays() {
+        let theirs = json!({"key": "theirs", "effect": "NoExecute"});
+        let mut node =
+            json!({"metadata": {"labels": {"theirs": "x"}}, "spec": {"taints": [theirs]}});
+        let labels = |name: &str| [(name.to_owned(), "1".to_owned())].into();
+        let taint = Taint { key: "db".into(), value: "1".into(), effect: "NoSchedule".into() };
+        let first = Marks { labels: labels("rack"), taints: vec![taint] };
+        assert!(first.put_on(&mut node) && !first.put_on(&mut node));
+        assert!(Marks { labels: labels("room"), taints: Vec::new() }.put_on(&mut node));
+        assert_eq!(node["metadata"]["labels"], json!({"theirs": "x", "room": "1"}));
+        let own = json!({"key": "db", "value": "1", "effect": "NoSchedule"});
+        assert_eq!(node["spec"]["taints"], json!([theirs, own]));
+    }
+}

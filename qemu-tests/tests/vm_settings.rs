@@ -1,0 +1,122 @@
+//! A machine from no config to none again: it waits, is set up, has its config changed for the better and for the worse, and is reset.
+//! What needs the image for metal is the campaign `metal`'s.
+
+use anyhow::ensure;
+use podium_qemu_tests::ClusterOptions;
+use podium_qemu_tests::fault::Fault;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, podium, refused};
+
+const SCENARIOS: [Scenario; 5] = [
+    ("a machine without a config is set up by who knows its fingerprint", it_is_set_up),
+    ("a config that works stays", a_good_config_stays),
+    ("one that cuts the machine off is undone", a_bad_config_is_undone),
+    ("its images are forgotten, and its config is not", its_images_are_reset),
+    ("a machine that is reset waits again", it_is_reset),
+];
+
+const FIRST: &str = "machine: {state: {disk: /dev/vda}}";
+const BETTER: &str = "machine:
+  state: {disk: /dev/vda}
+  sysctls: {vm.swappiness: 7}
+  labels: {rack: r7}
+  taints: [{key: db, effect: PreferNoSchedule}]
+  disks: [{name: data, disk: {minSize: 1GiB}}]";
+
+/// It says what the machine has of [`BETTER`].
+const WITNESS: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: client}
+spec:
+  terminationGracePeriodSeconds: 1
+  nodeSelector: {rack: r7, feature.node.kubernetes.io/cpu-cpuid.AESNI: 'true'}
+  volumes: [{name: data, hostPath: {path: /var/mnt/data, type: Directory}}]
+  containers:
+  - name: shell
+    image: busybox
+    imagePullPolicy: IfNotPresent
+    command: [sleep, '1000000']
+    volumeMounts: [{name: data, mountPath: /data}]
+";
+
+fn it_is_set_up(rig: &mut Rig) -> anyhow::Result<()> {
+    let [address, fingerprint] = rig.wait_for_fingerprint(0, "setup")?;
+    let described = podium(&["machine", "inspect", &address])?;
+    ensure!(
+        described.contains(&fingerprint) && described.contains("disk /dev/vdb (2.1 GB"),
+        "{described}"
+    );
+    let set_up = |more: &str, fingerprint: &str| {
+        let file = rig.config_with(more)?;
+        podium(&["machine", "setup", &address, "--fingerprint", fingerprint, "--file", &file])
+    };
+    refused(set_up(FIRST, "1234"), "has the fingerprint")?;
+    refused(set_up("", &fingerprint), "there is more than one")?;
+    set_up(FIRST, &fingerprint)?;
+    rig.wait_ready()?;
+    rig.wait_for_line(0, &["role", "voter, ready"]).map(drop)
+}
+
+fn has_the_better_config(rig: &mut Rig) -> anyhow::Result<()> {
+    let look = "cat /proc/sys/vm/swappiness; grep ' /data ' /proc/mounts";
+    let seen = rig.until("the pod to answer", |rig| rig.exec(&["sh", "-c", look]).map(Some))?;
+    ensure!(seen.starts_with("7\n/dev/vdb1 "), "{seen}");
+    let taints = rig.kubectl.run(&["get", "node", "n1", "-o", "jsonpath={.spec.taints[*].key}"])?;
+    ensure!(taints.contains("db") && !taints.contains("worse"), "{taints}");
+    Ok(())
+}
+
+fn a_good_config_stays(rig: &mut Rig) -> anyhow::Result<()> {
+    let said = rig.apply_config(0, BETTER, &["--dry-run"])?;
+    ensure!(
+        said.ends_with("machine.disks, machine.sysctls, machine.labels, machine.taints\n"),
+        "{said}"
+    );
+    refused(
+        rig.apply_config(0, "machine: {hostname: n9}", &[]),
+        "machine.hostname: cannot change",
+    )?;
+    refused(rig.apply_config(0, "machine: {modules: [zfs]}", &[]), "the image has no zfs")?;
+    rig.apply_config(0, BETTER, &["--timeout", "300"])?;
+    rig.apply(WITNESS)?;
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
+    has_the_better_config(rig)
+}
+
+fn a_bad_config_is_undone(rig: &mut Rig) -> anyhow::Result<()> {
+    let worse = "machine:
+  network: {address: 192.0.2.10/24}
+  sysctls: {vm.swappiness: 99}
+  taints: [{key: worse, effect: NoExecute}]";
+    refused(rig.apply_config(0, worse, &["--timeout", "8"]), "it was not confirmed within 8 s")?;
+    rig.wait_for_line(0, &["address 192.0.2.10 on eth0"])?;
+    has_the_better_config(rig)
+}
+
+fn its_images_are_reset(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.podium(&["reset", "n1", "--images"])?;
+    rig.wait_for_line(0, &["the images are forgotten"])?;
+    rig.wait_ready()?;
+    rig.kubectl.run(&["delete", "pod", "client", "--ignore-not-found", POD_LIMIT])?;
+    rig.apply(WITNESS)?;
+    has_the_better_config(rig)
+}
+
+fn it_is_reset(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.podium(&["reset", "n1", "--state"])?;
+    rig.wait_for_line(0, &["/dev/vda1 is blank"])?;
+    rig.cluster.inject(&Fault::PowerOff(0))?;
+    rig.cluster.power_on()?;
+    rig.wait_for_fingerprint(0, "setup").map(drop)
+}
+
+#[test]
+fn a_machine_is_set_up_changed_and_reset() -> anyhow::Result<()> {
+    let disk = tempfile::NamedTempFile::new()?;
+    disk.as_file().set_len(2 << 30)?;
+    let extra_disks = vec![disk.path().to_owned()];
+    let mut rig = Rig::prepare(&ClusterOptions { extra_disks, ..blank("vm-settings")? })?;
+    rig.cluster.machine(0).board.offers_config = false;
+    rig.cluster.power_on()?;
+    rig.run(&SCENARIOS)
+}
