@@ -129,7 +129,7 @@ pub(crate) fn reset(dir: &Path, Reset { machine, what }: &Reset) -> anyhow::Resu
     };
     let path = format!("{MACHINES}/{name}");
     let votes = said(&api.get(&path)?)?["status"]["voter"] == true;
-    let is_alone = crate::objects::items(&api, MACHINES)?.len() == 1;
+    let is_alone = crate::objects::items(&api, "/api/v1/nodes")?.len() == 1;
     ensure!(
         what.images || !votes || is_alone,
         "{name} keeps the cluster's state: `podium demote {name}` gives that to another machine first"

@@ -42,6 +42,10 @@ fn ask(dir: &Path, at: &Where) -> anyhow::Result<()> {
     let unwell =
         objects.machines.keys().filter(|name| !objects.nodes.get(*name).is_some_and(is_ready));
     let said = unwell.map(|name| {
+        let spec = &objects.machines[name]["spec"];
+        if spec["identityKey"].is_null() && spec["newcomer"].is_object() {
+            return (name.clone(), vec![format!("waits: `podium machine approve {name}`")]);
+        }
         let report = api.get(&format!("{MACHINES}/{name}/report")).and_then(|answer| answer.json());
         (name.clone(), says(report.ok().as_ref()))
     });

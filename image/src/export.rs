@@ -37,6 +37,11 @@ pub fn disk(
 ) -> anyhow::Result<()> {
     let bytes = gibibytes.saturating_mul(1 << 30);
     ensure!(bytes >= fs::metadata(raw)?.len(), "{gibibytes} GiB are less than the image has");
+    let machine = config.map(podium_init::config::decode).transpose()?.map(|it| it.machine);
+    ensure!(
+        machine.is_none_or(|it| it.encryption.is_none()),
+        "machine.state.encryption: the config would lie beside STATE for all to read; give it as user data, or by `podium machine setup`"
+    );
     let folder = tempfile::tempdir_in(out.parent().unwrap_or(Path::new(".")))?;
     let copy = folder.path().join("disk.raw");
     tool::run("coreutils", Command::new("cp").arg("--sparse=always").args([raw, &copy]))?;

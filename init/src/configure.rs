@@ -12,7 +12,7 @@ use crate::boot::{Boot, INSTALLED_PHASES, LATE_PHASES};
 use crate::console::{say, uptime, warn};
 use crate::devices::firmware;
 use crate::disk::decide::{Contents, Decision, DiskPreference, decide, has_state};
-use crate::disk::{media, scan};
+use crate::disk::scan;
 use crate::init::Init;
 use crate::node::Role;
 use crate::settings::sysctl;
@@ -78,12 +78,8 @@ fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
     if !init.config.is_missing() || matches!(init.state.status(), StateStatus::Locked { .. }) {
         return Err("this machine belongs to a cluster, and waits for no config".to_owned());
     }
-    let from = firmware::is_uefi().then(|| firmware::loader_partition(&mut init.modules.loader));
-    let has_medium = media::find(media::INSTALLER, &mut init.modules.loader).is_some();
-    if !has_medium && from.flatten().is_some_and(|id| !scan::has_partition(&id)) {
-        // It may have a STATE, which the stranger would be root beside.
-        return Err("the disk that this machine was started from has not appeared yet".to_owned());
-    }
+    // It may have a STATE, which the stranger would be root beside.
+    install::has_own_drive(&mut init.modules.loader)?;
     let disks = scan::disks();
     if machine.install.is_some() && !has_state(&disks) {
         let (drive, _) = install::plan(machine, &mut init.modules.loader)?;

@@ -15,6 +15,7 @@ use podium_init::hardware::Drive;
 use podium_init::maintenance;
 
 use crate::console::{chain, say, warn};
+use crate::devices::firmware;
 use crate::disk::decide::{Contents, Disk};
 use crate::disk::gpt::SECTOR;
 use crate::disk::vault::Head;
@@ -105,6 +106,8 @@ pub(crate) fn plan(
     modules: &mut ModuleLoader,
 ) -> Result<(Drive, String), String> {
     let install = machine.install.as_ref().ok_or("the config has no machine.install")?;
+    // It may have Podium, and the config be that of a medium which was left in.
+    has_own_drive(modules)?;
     let drive = choose(&scan::drives(), install)?.clone();
     if let Some(bytes) = drive.sector_bytes().filter(|bytes| *bytes != SECTOR) {
         return Err(format!("{drive} has sectors of {bytes} bytes; Podium needs {SECTOR}"));
@@ -120,6 +123,17 @@ pub(crate) fn plan(
         "there is no image to install: boot from `podium image iso`, or send it with `podium machine setup --image`",
     )?;
     Ok((drive, medium.device.display().to_string()))
+}
+
+/// That the drive which the firmware has started the machine from is there, if it has named one.
+pub(crate) fn has_own_drive(modules: &mut ModuleLoader) -> Result<(), String> {
+    let from = firmware::is_uefi().then(|| firmware::loader_partition(modules)).flatten();
+    match from.is_none_or(|id| scan::has_partition(&id)) {
+        true => Ok(()),
+        false => {
+            Err("the drive that this machine was started from has not appeared yet".to_owned())
+        }
+    }
 }
 
 /// The smallest blank disk that is meant: the large ones are for data. One that is not blank only if that is said, and it alone is meant.

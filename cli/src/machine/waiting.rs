@@ -67,7 +67,7 @@ fn address(text: &str) -> Result<SocketAddr, String> {
 
 /// One session: the fingerprint that was seen, and the answer.
 fn ask(
-    at: &Address,
+    (end, at): (&End, &Address),
     fingerprint: Option<&str>,
     ask: &Ask,
     bytes: &[u8],
@@ -75,8 +75,8 @@ fn ask(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let asked = runtime.block_on(async {
         let session = match fingerprint {
-            Some(fingerprint) => End::new()?.reach(at.address, fingerprint).await?,
-            None => End::new()?.meet(at.address).await?,
+            Some(fingerprint) => end.reach(at.address, fingerprint).await?,
+            None => end.meet(at.address).await?,
         };
         anyhow::Ok((setup::shown(session.fingerprint), setup::ask(session, ask, bytes).await?))
     });
@@ -84,15 +84,15 @@ fn ask(
 }
 
 fn describe(at: &Address, fingerprint: Option<&str>) -> anyhow::Result<(String, Description)> {
-    match ask(at, fingerprint, &Ask::Describe, &[])? {
+    match ask((&End::new()?, at), fingerprint, &Ask::Describe, &[])? {
         (fingerprint, Answer::Description(description)) => Ok((fingerprint, description)),
         (_, other) => bail!("{} answers {other:?}", at.address),
     }
 }
 
 impl Known {
-    fn tell(&self, what: &Ask, bytes: &[u8]) -> anyhow::Result<String> {
-        match ask(&self.at, Some(&self.fingerprint), what, bytes)?.1 {
+    fn tell(&self, end: &End, what: &Ask, bytes: &[u8]) -> anyhow::Result<String> {
+        match ask((end, &self.at), Some(&self.fingerprint), what, bytes)?.1 {
             Answer::Done(said) => Ok(said),
             Answer::Refused(why) => bail!("{why}"),
             Answer::Taken | Answer::Description(_) => bail!("the machine waits for no config"),
@@ -119,12 +119,13 @@ pub(super) fn inspect(at: &Address) -> anyhow::Result<()> {
 
 /// Gives the first config.
 pub(super) fn set_up(options: &Setup) -> anyhow::Result<()> {
-    let text = read_config(&options.file)?;
+    // One key for both: the machine installs no image that another has sent.
+    let (text, end) = (read_config(&options.file)?, End::new()?);
     if let Some(path) = &options.image {
         let image = std::fs::read(path).with_context(|| path.display().to_string())?;
-        options.machine.tell(&Ask::Image { bytes: image.len() as u64 }, &image)?;
+        options.machine.tell(&end, &Ask::Image { bytes: image.len() as u64 }, &image)?;
     }
-    let said = options.machine.tell(&Ask::Config { text, dry_run: options.dry_run }, &[])?;
+    let said = options.machine.tell(&end, &Ask::Config { text, dry_run: options.dry_run }, &[])?;
     println!(
         "{} {said}",
         if options.dry_run { "Without --dry-run, the machine" } else { "The machine" }
@@ -148,6 +149,6 @@ pub(super) fn unlock(Unlock { machine, key }: &Unlock) -> anyhow::Result<()> {
     let (_, description) = describe(&machine.at, Some(&machine.fingerprint))?;
     let challenge = description.challenge.context("the machine's disk is not locked")?;
     let secret = sealing::recover(private, challenge);
-    println!("The machine {}", machine.tell(&Ask::Unlock { secret }, &[])?);
+    println!("The machine {}", machine.tell(&End::new()?, &Ask::Unlock { secret }, &[])?);
     Ok(())
 }

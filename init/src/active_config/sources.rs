@@ -8,6 +8,7 @@ use std::path::Path;
 use podium_init::config::Problem;
 use podium_init::protocol::ConfigSource;
 
+use crate::console::warn;
 use crate::disk::media::{self, Medium};
 use crate::esp;
 use crate::modules::ModuleLoader;
@@ -31,7 +32,12 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
         return Ok(Some((ConfigSource::FwCfg, text)));
     }
     let on = |device: &Path, file_system, file: &str| {
-        let text = esp::with_mounted(device, file_system, |folder| read(&folder.join(file)));
+        let text = esp::with_mounted(device, file_system, |folder| Ok(read(&folder.join(file))));
+        // What a used disk has left of another system offers no config, and no wrong one.
+        let text = text.unwrap_or_else(|error| {
+            warn(&format!("{} cannot be mounted: {error}", device.display()));
+            Ok(None)
+        });
         text.map_err(unreadable(format!("{file} on {}", device.display())))
     };
     for device in esp::partitions(modules) {

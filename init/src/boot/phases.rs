@@ -127,6 +127,7 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
     init.state.mount(init.config.get().map(|config| &config.machine), &mut init.modules.loader);
     let outcome = match init.state.status() {
         StateStatus::Mounted { device, size_bytes, made, encrypted } => {
+            close_tpm();
             init.config.settle(*encrypted);
             if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
                 warn("STATE was made without encryption, and stays so until the machine is reset");
@@ -144,6 +145,14 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
     // It has begun with the config of before, or with none.
     init.network.follow(init.config.get(), &mut init.modules.loader);
     outcome
+}
+
+/// Before anything that a STATE or its config says is done: both may be a thief's, and a kernel parameter is enough to run a program.
+fn close_tpm() {
+    match Tpm::open().and_then(|mut tpm| tpm.close()) {
+        Ok(()) | Err(TpmError::Absent) => {}
+        Err(error) => warn(&format!("privileged pods may ask the TPM for keys: {}", chain(&error))),
+    }
 }
 
 pub(super) fn settle_slots(init: &mut Init) -> Outcome {
@@ -195,13 +204,7 @@ pub(super) fn start_node(init: &mut Init) -> Outcome {
         Some(_) if !init.state.is_mounted() => {
             return Err("not started: without STATE nothing that it says could be kept".to_owned());
         }
-        Some(config) => match Tpm::open().and_then(|mut tpm| tpm.close()) {
-            Ok(()) | Err(TpmError::Absent) => Role::Node(config.machine.proxy.clone()),
-            Err(error) => {
-                warn(&format!("privileged pods may ask the TPM for keys: {}", chain(&error)));
-                Role::Node(config.machine.proxy.clone())
-            }
-        },
+        Some(config) => Role::Node(config.machine.proxy.clone()),
     };
     let purpose = if role == Role::Maintenance { " for maintenance" } else { "" };
     match init.node.start(role) {

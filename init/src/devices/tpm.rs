@@ -106,7 +106,7 @@ impl Tpm {
 
     /// From now on, and until the next boot, nothing is unsealed: whatever a config lets run may be anybody's.
     pub(crate) fn close(&mut self) -> Result<(), TpmError> {
-        let parameters = [&1u32.to_be_bytes()[..], &SHA256, &sha256(&[b"podium: the node starts"])];
+        let parameters = [&1u32.to_be_bytes()[..], &SHA256, &sha256(&[b"podium: STATE is open"])];
         self.call(EXTEND, &[sealing::PCR], Some(PASSWORD), &parameters).map(drop)
     }
 

@@ -168,7 +168,8 @@ impl StatePartition {
         let Some((disk, partition)) = self.place.clone() else { return Vec::new() };
         match wipe {
             Wipe::State => vec![partition],
-            Wipe::All => vec![partition, disk.into()],
+            // The first partition too, where the next one will begin.
+            Wipe::All => vec![partition, scan::partition_device(&disk, 1), disk.into()],
         }
     }
 

@@ -8,11 +8,13 @@ use podium_init::config::Storage;
 
 use super::decide::{Contents, Disk, STATE_SECTORS_MIN};
 use super::ext4::{self, PartitionContents};
-use super::gpt::STORAGE_TYPE;
+use super::gpt::{SECTOR, STORAGE_TYPE};
 use super::{scan, table};
 use crate::console::chain;
 
 const FOLDER: &str = "/var/mnt";
+/// Has a file for each name that a disk has had. That disk may be late, and no empty one is to stand in for it.
+const KNOWN: &str = "/var/lib/podium/machine/disks";
 
 /// Mounts one, after it is made if there is none; nothing happens if it is mounted. The folder is there only then, so that a volume
 /// of the type `Directory` does not fill STATE instead.
@@ -32,7 +34,9 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
             true
         }
     };
-    fs::create_dir_all(&folder)
+    fs::create_dir_all(KNOWN)
+        .and_then(|()| fs::File::create(Path::new(KNOWN).join(&storage.name))?.sync_all())
+        .and_then(|()| fs::create_dir_all(&folder))
         .and_then(|()| ext4::mount(&device, &folder, c"errors=remount-ro", made))
         .map_err(|error| {
             let _ = fs::remove_dir(&folder);
@@ -42,8 +46,16 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
 
 fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
     let drives = scan::drives();
-    if let Some(device) = drives.iter().find_map(|(_, disk)| partition(disk, &storage.name)) {
-        return Ok(device);
+    let mut named = drives.iter().filter_map(|(_, disk)| partition(disk, &storage.name));
+    match (named.next(), named.next()) {
+        (Some(one), Some(other)) => {
+            return Err(format!("both {} and {} have this name", one.display(), other.display()));
+        }
+        (Some(device), None) => return Ok(device),
+        (None, _) if Path::new(KNOWN).join(&storage.name).exists() => {
+            return Err("the disk of this name is not there; a new one needs another".to_owned());
+        }
+        (None, _) => {}
     }
     let (_, disk) = drives
         .iter()
@@ -53,11 +65,11 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         .find(|(drive, _)| storage.disk.means(drive))
         .ok_or("no disk has this name, and no blank one of more than 1 GiB is meant")?;
     let new = table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
-    let device = scan::partition_device(&disk.path, 1);
-    table::write(&disk.path, &new, disk.sectors)
-        .and_then(|()| table::blank(&device))
+    let start = new.partitions.first().map_or(0, |partition| partition.first * SECTOR);
+    table::zero(Path::new(&disk.path), start, scan::END_BYTES)
+        .and_then(|()| table::write(&disk.path, &new, disk.sectors))
         .map_err(|error| format!("writing to {}: {error}", disk.path))?;
-    Ok(device)
+    Ok(scan::partition_device(&disk.path, 1))
 }
 
 fn partition(disk: &Disk, name: &str) -> Option<PathBuf> {

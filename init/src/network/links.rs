@@ -307,6 +307,6 @@ impl Links {
     }
 }
 
-fn report_error(error: &dyn std::error::Error) {
+pub(super) fn report_error(error: &dyn std::error::Error) {
     report(&Report::Warning(chain(error)));
 }

@@ -5,13 +5,16 @@ use podium_init::config::{Addressing, LinkKind, Network};
 use podium_init::hardware::Port;
 use podium_link::netlink::{Link, Netlink, NetlinkError};
 
+use super::links::report_error;
+
 /// What a port has that no config has touched.
 const ETHERNET_MTU: u32 = 1500;
 
 /// The kernel's index of a link, and what that is to be given.
 pub(super) type Wanted = (u32, Addressing);
 
-/// Makes what is missing and can be made, and gives the links that there are, in the config's order.
+/// Makes what is missing and can be made, and gives the links that there are, in the config's order. What a card refuses is reported,
+/// and costs the machine no other link.
 pub(super) fn build(netlink: &mut Netlink, network: &Network) -> Result<Vec<Wanted>, NetlinkError> {
     let present = netlink.links()?;
     let physical = || present.iter().filter(|link| is_port(link));
@@ -21,22 +24,23 @@ pub(super) fn build(netlink: &mut Netlink, network: &Network) -> Result<Vec<Want
     }
     let ports: Vec<Port> = physical().filter_map(|link| Port::named(&link.name)).collect();
     let link_of = |port: &Port| physical().find(|link| link.name == port.name);
+    let tried = |done: Result<(), NetlinkError>| done.unwrap_or_else(|error| report_error(&error));
     let mut made: Vec<Option<u32>> = Vec::new();
     for (link, ports) in network.links.iter().zip(network.assign(&ports)) {
         let found = match link.kind {
             LinkKind::Port(_) => ports.first().and_then(|port| link_of(port)).cloned(),
             LinkKind::Bond { mode, .. } => {
-                netlink.add_bond(&link.name, mode)?;
+                tried(netlink.add_bond(&link.name, mode));
                 let bond = netlink.link(&link.name)?;
                 let free = ports.into_iter().filter(|port| !port.is_bonded).filter_map(link_of);
                 for (port, bond) in free.zip(bond.iter().cycle()) {
-                    netlink.join_bond(port.index, bond.index)?;
+                    tried(netlink.join_bond(port.index, bond.index));
                 }
                 bond
             }
             LinkKind::Vlan { id, parent } => {
                 if let Some(Some(parent)) = made.get(parent) {
-                    netlink.add_vlan(&link.name, *parent, id)?;
+                    tried(netlink.add_vlan(&link.name, *parent, id));
                 }
                 netlink.link(&link.name)?
             }
@@ -45,7 +49,7 @@ pub(super) fn build(netlink: &mut Netlink, network: &Network) -> Result<Vec<Want
         if let (Some(found), Some(mtu)) = (&found, link.addressing.mtu)
             && found.mtu != mtu
         {
-            netlink.set_mtu(found.index, mtu)?;
+            tried(netlink.set_mtu(found.index, mtu));
         }
         made.push(found.map(|found| found.index));
     }

@@ -11,18 +11,21 @@
 mod metadata;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
+use podium_forming::Fingerprint;
 use podium_init::maintenance::{Answer, Ask, CALL, CONFIG_URL, Description, FRAME_BYTES, IMAGE};
 use podium_init::protocol::{Client, NodeReport, Request, StateStatus};
 use podium_init::{config, hardware};
+use podium_limits::{Bounds, Strangers};
 use podium_peer::setup::{End, LONG_PATIENCE, PATIENCE, PORT};
 use podium_peer::{Session, frame};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::init_events::{self, InitEvents, ask};
@@ -30,8 +33,8 @@ use crate::web;
 
 /// Between two tries for a config, and two calls to the network.
 const AGAIN: Duration = Duration::from_secs(3);
-/// Of those who have connected and not finished.
-const SESSIONS_MAX: usize = 16;
+/// Of those who have connected, and not had their turn.
+const SESSIONS: Bounds = Bounds { all: 16, each: 4 };
 /// What the larger EFI system partition takes three of.
 const IMAGE_BYTES_MAX: usize = 85 << 20;
 
@@ -156,26 +159,49 @@ async fn describe() -> anyhow::Result<Description> {
     })
 }
 
+/// Who has had the last word about [`IMAGE`].
+type Sender = Option<Fingerprint>;
+
 async fn serve(listener: TcpListener, end: End) {
-    let (places, turn) = (Arc::new(Semaphore::new(SESSIONS_MAX)), Arc::new(Mutex::new(())));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+    // One at a time changes anything.
+    let (places, turn) = (Strangers::new(SESSIONS), Arc::new(Mutex::new(None)));
+    loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
-        let (end, turn) = (end.clone(), Arc::clone(&turn));
+        let (closer, closed) = oneshot::channel::<()>();
+        let (place, end, turn) =
+            (places.enter(remote.ip(), closer), end.clone(), Arc::clone(&turn));
         tokio::spawn(async move {
-            let served = async { converse(end.accept(stream, remote).await?, &turn).await };
+            let waiting = async {
+                let mut session = end.accept(stream, remote).await?;
+                let asked = frame::hear(&mut session.stream, FRAME_BYTES, PATIENCE).await?;
+                anyhow::Ok((session, asked, turn.lock().await))
+            };
+            let served = async {
+                let (session, asked, mut sender) = tokio::select! {
+                    heard = waiting => heard?,
+                    _ = closed => bail!("a newer one has its place"),
+                };
+                drop(place);
+                converse(session, asked, &mut sender).await
+            };
             if let Err(error) = served.await {
                 tracing::debug!(%remote, "a session ended: {error:#}");
             }
-            drop(place);
         });
     }
 }
 
-/// `turn`: one at a time changes anything.
-async fn converse(mut session: Session, turn: &Mutex<()>) -> anyhow::Result<()> {
-    let asked = frame::hear(&mut session.stream, FRAME_BYTES, PATIENCE).await?;
-    let _turn = turn.lock().await;
-    let (answer, then) = answer(asked, &mut session)
+/// An image is installed only with a config of who has sent it: a stranger's would be handed the secrets of who comes next.
+fn keep_own_image(image: &Path, sender: &mut Sender, now: Fingerprint) -> std::io::Result<()> {
+    if *sender != Some(now) && image.exists() {
+        std::fs::remove_file(image)?;
+    }
+    *sender = Some(now);
+    Ok(())
+}
+
+async fn converse(mut session: Session, asked: Ask, sender: &mut Sender) -> anyhow::Result<()> {
+    let (answer, then) = answer(asked, &mut session, sender)
         .await
         .unwrap_or_else(|error| (Answer::Refused(format!("{error:#}")), None));
     frame::say(&mut session.stream, &answer, PATIENCE).await?;
@@ -188,9 +214,16 @@ async fn converse(mut session: Session, turn: &Mutex<()>) -> anyhow::Result<()> 
 }
 
 /// The answer, and what PID 1 is told once that has arrived.
-async fn answer(asked: Ask, session: &mut Session) -> anyhow::Result<(Answer, Option<Request>)> {
+async fn answer(
+    asked: Ask,
+    session: &mut Session,
+    sender: &mut Sender,
+) -> anyhow::Result<(Answer, Option<Request>)> {
     let description = describe().await?;
     let waits = description.challenge.is_none() && ask(Client::config).await?.is_none();
+    if waits && matches!(asked, Ask::Image { .. } | Ask::Config { .. }) {
+        keep_own_image(IMAGE.as_ref(), sender, session.fingerprint)?;
+    }
     let said = match asked {
         Ask::Describe => return Ok((Answer::Description(description), None)),
         Ask::Unlock { secret } => {
@@ -224,5 +257,23 @@ async fn tell(from: SocketAddr, request: Request) {
     tracing::info!("{} has told this machine what it waited for", from.ip());
     if let Err(error) = ask(move |init| init.call(&request)).await {
         tracing::error!("{error:#}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_is_not_installed_for_another_than_who_has_sent_it() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (image, mut sender) = (folder.path().join("image"), None);
+        let (stranger, administrator) = (Fingerprint([1; 32]), Fingerprint([2; 32]));
+        keep_own_image(&image, &mut sender, stranger).expect("there is none");
+        std::fs::write(&image, "planted").expect("written");
+        for (who, stays) in [(stranger, true), (administrator, false)] {
+            keep_own_image(&image, &mut sender, who).expect("looked at");
+            assert_eq!(image.exists(), stays);
+        }
     }
 }

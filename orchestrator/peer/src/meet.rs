@@ -273,8 +273,14 @@ async fn admit(
         return Err(MeetError::AnotherKey);
     }
     let may_vote = match (&shared.voter_token, voucher) {
-        (None, _) => true,
-        (Some(_), None) => false,
+        (None, _) if shared.hello().hello.expect > 0 => true,
+        // A worker that was promoted: that it has no token does not say that the cluster has none.
+        (None, Some(_)) => {
+            return Ok(ReplyV1::Refused(
+                "the voter that was asked has no cluster.voterToken".to_owned(),
+            ));
+        }
+        (_, None) => false,
         (Some(token), Some(voucher)) if token.vouches(key, &voucher) => true,
         (Some(_), Some(_)) => {
             return Ok(ReplyV1::Refused("cluster.voterToken is not this cluster's".to_owned()));

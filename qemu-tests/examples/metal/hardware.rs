@@ -91,7 +91,7 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
     to_ready(rig, 1, "a stick and `podium machine setup`, to SATA, vmxnet3", |rig| {
         let [address, fingerprint] = rig.wait_for_fingerprint(1, "setup")?;
         rig.wait_for_line(1, &["state", "holds data"])?;
-        let set_up = |install: &str| {
+        let set_up = |rig: &Rig, install: &str| {
             let file = rig.config_with(&format!("machine: {{install: {install}}}"))?;
             std::fs::write(
                 &file,
@@ -99,9 +99,13 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
             )?;
             podium(&["machine", "setup", &address, "--fingerprint", &fingerprint, "--file", &file])
         };
-        println!("{}", refused(set_up("{disk: {model: 'QEMU*'}}"), "holds data")?);
+        // Until Linux has found the stick, the machine takes no config at all.
+        let refusal = rig.until("a refusal", |rig| {
+            refused(set_up(rig, "{disk: {model: 'QEMU*'}}"), "holds data").map(Some)
+        })?;
+        println!("{refusal}");
         ensure!(written()? == before, "the foreign disk was written to");
-        set_up("{disk: {model: 'QEMU*', minSize: 8GB}, wipe: true}")?;
+        set_up(rig, "{disk: {model: 'QEMU*', minSize: 8GB}, wipe: true}")?;
         rig.wait_for_line(1, &["rebooting: installed to"])?;
         rig.wait_for_line(1, &["slots", "is on trial"]).map(drop)
     })?;

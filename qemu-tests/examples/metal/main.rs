@@ -91,7 +91,9 @@ fn to_ready(
 ) -> anyhow::Result<()> {
     let begun = Instant::now();
     rig.cluster.machine(machine).power_on()?;
-    let ready = help(rig).and_then(|()| rig.wait_ready());
+    // The cluster may not have missed it yet.
+    let ready = help(rig).and_then(|()| rig.wait_for_line(machine, &["is ready: https"]));
+    let ready = ready.and_then(|_| rig.wait_ready());
     ready.with_context(|| format!("{how}\n{}", rig.cluster.consoles()))?;
     let (took, factor) =
         (begun.elapsed().as_secs_f64(), rig.cluster.accelerator().0.timings_factor());

@@ -89,7 +89,7 @@ impl Enrolment {
             }
             Some(_) => return Err(EnrolmentError::Taken { name: self.name.clone() }),
             None => {
-                set_spec(&mut machine, "identityKey", self.identity().into());
+                self.take(&mut machine);
                 client.call(update(&key, machine)).await?;
                 machine = client.get(&key).await?.unwrap_or_default();
             }
@@ -106,6 +106,18 @@ impl Enrolment {
             client.call(update(&self.object(resources::MACHINES), machine)).await?;
         }
         Ok(range)
+    }
+
+    /// Makes a Machine without a key this one's. That a stranger has asked to be let in under the name counts for nothing.
+    fn take(&self, machine: &mut Value) {
+        set_spec(machine, "identityKey", self.identity().into());
+        let newcomer = machine.pointer("/spec/newcomer");
+        if newcomer.is_some_and(|it| it["approved"] != true) {
+            machine["spec"].as_object_mut().map(|spec| spec.remove("newcomer"));
+            if self.may_vote && machine.pointer("/spec/voting").is_none() {
+                set_spec(machine, "voting", json!(Voting::Allowed));
+            }
+        }
     }
 
     /// Makes an object, and gives it back as it is then, whoever made it.
@@ -169,5 +181,22 @@ fn architecture() -> &'static str {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stranger_that_has_asked_under_its_name_does_not_cost_a_machine_its_vote() {
+        let enrolment = Enrolment { name: "n4".into(), key: vec![9], voter: false, may_vote: true };
+        let taken = |approved: bool| {
+            let mut machine = json!({"spec": {"newcomer": {"approved": approved}}});
+            enrolment.take(&mut machine);
+            machine["spec"].take()
+        };
+        assert_eq!(taken(false), json!({"identityKey": "CQ==", "voting": "Allowed"}));
+        assert_eq!(taken(true), json!({"identityKey": "CQ==", "newcomer": {"approved": true}}));
     }
 }

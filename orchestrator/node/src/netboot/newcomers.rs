@@ -28,6 +28,8 @@ const WAITING_MAX: usize = 64;
 const HARDWARE_LETTERS_MAX: usize = 1000;
 /// After a call, in which the same machine is not heard.
 const PAUSE: Duration = Duration::from_secs(2);
+/// The same, after it has come with another key: a stranger could have a new one for each call.
+const PAUSE_AFTER_REPLACING: Duration = Duration::from_secs(20);
 
 /// A voter that lets them in.
 pub(super) struct Desk {
@@ -53,7 +55,10 @@ fn plan(known: Option<&MachineSpec>, seen: &Newcomer, waiting: impl FnOnce() -> 
         None if waiting() < WAITING_MAX => Next::Note,
         // There is no room, or the name is a member's.
         None | Some(None) => Next::Nothing,
-        Some(Some(known)) if known.fingerprint != seen.fingerprint => Next::Note,
+        // One that has rebooted has another key, and the same address. Who is elsewhere does not get to take its name.
+        Some(Some(known)) if known.fingerprint != seen.fingerprint => {
+            if known.address == seen.address { Next::Note } else { Next::Nothing }
+        }
         Some(Some(known)) if known.approved => Next::Admit,
         Some(Some(_)) => Next::Nothing,
     }
@@ -89,8 +94,8 @@ impl Desk {
     async fn answer(&self, end: &End, address: SocketAddr) -> anyhow::Result<()> {
         let session = end.meet(address).await?;
         let fingerprint = setup::shown(session.fingerprint);
-        let Answer::Description(description) = setup::ask(session, &Ask::Describe, &[]).await?
-        else {
+        let said = tokio::time::timeout(setup::PATIENCE, setup::ask(session, &Ask::Describe, &[]));
+        let Answer::Description(description) = said.await?? else {
             bail!("it does not say what it is");
         };
         let (name, hardware) = (description.hostname.clone(), hardware(&description));
@@ -112,6 +117,7 @@ impl Desk {
                 refusal => seen.refusal = refusal,
             },
         }
+        let pause = if known.is_some() { PAUSE_AFTER_REPLACING } else { Duration::ZERO };
         let step = match known {
             Some(mut object) => {
                 object["spec"]["newcomer"] = json!(seen);
@@ -125,7 +131,9 @@ impl Desk {
                 Step::Create { resource: resources::MACHINES, object }
             }
         };
-        Ok(self.client.call(step).await.map(drop)?)
+        self.client.call(step).await?;
+        tokio::time::sleep(pause).await;
+        Ok(())
     }
 
     /// Why the machine does not take its config, if it does not. That another voter was faster is no refusal.
@@ -194,6 +202,11 @@ mod tests {
             (Some(waits(with("a", false))), 1, Next::Nothing),
             (Some(waits(with("a", true))), 1, Next::Admit),
             (Some(waits(with("b", true))), 1, Next::Note),
+            (
+                Some(waits(Newcomer { address: "elsewhere".into(), ..with("b", true) })),
+                1,
+                Next::Nothing,
+            ),
             (Some(joined), 0, Next::Nothing),
             (Some(MachineSpec::default()), 0, Next::Nothing),
         ] {

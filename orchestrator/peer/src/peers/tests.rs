@@ -109,7 +109,8 @@ async fn started_at(pace: Pace, name: &str, token: [u8; 16], (key, echo): (NodeK
     let machine =
         MachineIdentity { member: 1, name: name.to_owned(), public_key: key.public().to_vec() };
     let standing = Standing::Blank { accepted: None };
-    let hello = Hello { machine, expect: 3, standing, sees: BTreeMap::new(), choice: None };
+    let expect = if name == "promoted" { 0 } else { 3 };
+    let hello = Hello { machine, expect, standing, sees: BTreeMap::new(), choice: None };
     let config = Config {
         key: key.clone(),
         token: token.to_vec(),
@@ -183,9 +184,17 @@ async fn machines_that_know_one_other_come_to_know_all() {
 
 #[tokio::test]
 async fn only_who_has_the_voters_token_may_vote() {
-    let voter = node("n1.right").await;
     let wrong = Err("cluster.voterToken is not this cluster's".to_owned());
-    for (name, may_vote) in [("n2.right", Ok(true)), ("n3", Ok(false)), ("n4.wrong", wrong)] {
+    let unknown = Err("the voter that was asked has no cluster.voterToken".to_owned());
+    for (voter, name, may_vote) in [
+        ("n1.right", "n2.right", Ok(true)),
+        ("n1.right", "n3", Ok(false)),
+        ("n1.right", "n4.wrong", wrong),
+        ("n1", "n3", Ok(true)),
+        ("promoted", "n3", Ok(false)),
+        ("promoted", "n2.right", unknown),
+    ] {
+        let voter = node(voter).await;
         let new = node(name).await;
         new.peers.try_address(voter.address());
         new.hears(&voter.key).await;
