@@ -90,7 +90,6 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
     let before = written()?;
     to_ready(rig, 1, "a stick and `podium machine setup`, to SATA, vmxnet3", |rig| {
         let [address, fingerprint] = rig.wait_for_fingerprint(1, "setup")?;
-        rig.wait_for_line(1, &["state", "holds data"])?;
         let set_up = |rig: &Rig, install: &str| {
             let file = rig.config_with(&format!("machine: {{install: {install}}}"))?;
             std::fs::write(

@@ -192,7 +192,8 @@ impl TestPod {
     pub(crate) fn logged(&self, id: &str, stream: &str) -> String {
         let text = fs::read_to_string(self.log_file(id)).unwrap_or_default();
         let mut out = String::new();
-        for line in text.split_terminator('\n') {
+        // The last line may be half written.
+        for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
             let mut fields = line.splitn(4, ' ').skip(1);
             let (from, tag, content) =
                 (fields.next().unwrap(), fields.next().unwrap(), fields.next().unwrap());
