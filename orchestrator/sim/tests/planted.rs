@@ -152,7 +152,7 @@ planted! {
     exceed_surge: Orchestrator 1, rule("its Deployment has");
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
     forget_terminating_pods: Orchestrator 2, rule("m of CPU and its");
-    first_table_speaks_for_all: Orchestrator 1, rule(" is told to end, and node ");
+    first_table_speaks_for_all: Orchestrator 1, rule(" sends it connections by ");
     build_out_of_order: Orchestrator 1, rule(" overtakes what is done for pod ");
     reuse_name_of_ending_pod: Workloads 1, rule(" its name is free ");
     overlook_waiting_daemon: Workloads 1, rule(" is a second daemon ");
