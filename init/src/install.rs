@@ -125,9 +125,10 @@ pub(crate) fn plan(
     Ok((drive, medium.device.display().to_string()))
 }
 
-/// That the drive which the firmware has started the machine from is there, if it has named one.
+/// That the disk which the machine was started from is there, unless that was a medium or the network.
 pub(crate) fn has_own_drive(modules: &mut ModuleLoader) -> Result<(), String> {
-    let from = firmware::is_uefi().then(|| firmware::loader_partition(modules)).flatten();
+    let from =
+        firmware::has_boot_manager(modules).then(|| firmware::loader_partition(modules)).flatten();
     match from.is_none_or(|id| scan::has_partition(&id)) {
         true => Ok(()),
         false => {

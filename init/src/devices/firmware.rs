@@ -65,6 +65,11 @@ fn load_option(partition: &Partition) -> Vec<u8> {
     [&ACTIVE.to_le_bytes()[..], &length(path.len()), &utf16(NAME), &path].concat()
 }
 
+/// Whether a boot manager has chosen the image. An installed disk has one, and a medium has none.
+pub(crate) fn has_boot_manager(modules: &mut ModuleLoader) -> bool {
+    is_uefi() && with_variables(modules, || read(&variable("LoaderEntrySelected", OWNER))).is_ok()
+}
+
 /// The id of the partition that the boot manager was started from, if there was a boot manager.
 pub(crate) fn loader_partition(modules: &mut ModuleLoader) -> Option<String> {
     let value = with_variables(modules, || read(&variable("LoaderDevicePartUUID", OWNER))).ok()?;

@@ -98,13 +98,16 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
             )?;
             podium(&["machine", "setup", &address, "--fingerprint", &fingerprint, "--file", &file])
         };
-        // Until Linux has found the stick, the machine takes no config at all.
+        // The disk may come late.
         let refusal = rig.until("a refusal", |rig| {
             refused(set_up(rig, "{disk: {model: 'QEMU*'}}"), "holds data").map(Some)
         })?;
         println!("{refusal}");
         ensure!(written()? == before, "the foreign disk was written to");
-        set_up(rig, "{disk: {model: 'QEMU*', minSize: 8GB}, wipe: true}")?;
+        // And so may the stick, which has the image.
+        rig.until("the stick", |rig| {
+            set_up(rig, "{disk: {model: 'QEMU*', minSize: 8GB}, wipe: true}").map(Some)
+        })?;
         rig.wait_for_line(1, &["rebooting: installed to"])?;
         rig.wait_for_line(1, &["slots", "is on trial"]).map(drop)
     })?;
