@@ -34,9 +34,12 @@ pub(crate) fn both_images_are_weighed(metal: &Metal) -> anyhow::Result<()> {
         debian::run(convert)?;
         rig.cluster.machine(0).board.offers_config = false;
         to_ready(&mut rig, 0, &format!("{name}, from its disk image"), |_| Ok(()))?;
-        let summary = rig.cluster.api()?.get("/api/v1/nodes/n1/proxy/stats/summary")?.json()?;
-        let available =
-            summary["node"]["memory"]["availableBytes"].as_u64().context("no memory")?;
+        let look = "run look --image=busybox --restart=Never -- grep MemAvailable /proc/meminfo";
+        rig.kubectl.run(&look.split(' ').collect::<Vec<_>>())?;
+        let available = rig.until("the free memory", |rig| {
+            let line = rig.kubectl.run(&["logs", "look"])?;
+            Ok(line.split_whitespace().find_map(|it| it.parse::<u64>().ok()).map(|it| it << 10))
+        })?;
         let bytes = std::fs::metadata(OsImage::open(&folder)?.uki())?.len();
         let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         println!(
