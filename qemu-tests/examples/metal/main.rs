@@ -45,9 +45,9 @@ impl Metal {
         if kept.is_some() && metal.folder.join("image").exists() {
             return Ok(metal);
         }
-        let _ = std::fs::remove_dir_all(&metal.folder);
         std::fs::create_dir_all(&metal.folder)?;
         let (key, out) = (metal.file("key"), metal.file("image"));
+        let _ = std::fs::remove_dir_all(&key);
         podium(&["image", "secure-boot-key", &key])?;
         let build = ["image", "build", "--allow-newer", "--hardware", "metal", "--enrol"];
         print!("{}", podium(&[&build[..], &["--secure-boot", &key, "--out", &out]].concat())?);
@@ -103,6 +103,8 @@ fn to_ready(
 
 fn main() -> anyhow::Result<()> {
     let wanted: Vec<String> = std::env::args().skip(1).collect();
+    let unknown = wanted.iter().find(|it| STORIES.iter().all(|(name, _)| name != it));
+    anyhow::ensure!(unknown.is_none(), "there is no story {unknown:?}");
     let metal = Metal::build()?;
     for (name, story) in STORIES {
         if wanted.is_empty() || wanted.iter().any(|it| it == name) {

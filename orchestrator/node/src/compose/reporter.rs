@@ -5,9 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use podium_init::protocol::{Health, NodeReport};
-use podium_types::kind::resources;
-use podium_types::{ObjectKey, object};
-use serde_json::Value;
 use tokio::sync::watch;
 
 use super::API_PORT;
@@ -108,13 +105,10 @@ impl Reporter {
 fn standing(checkup: &Checkup) -> Option<(String, Vec<String>)> {
     let (parts, directory) = (checkup.parts.get()?, checkup.directory.get()?.borrow());
     let view = parts.state.local();
-    let is_ready = |name: &String| {
-        let record = view.get(&ObjectKey::new(resources::NODES, "", name.clone()).storage_key());
-        let node = record.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
-        let is_it = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
-        node.is_some_and(|node| object::list_at(&node, &["status", "conditions"]).iter().any(is_it))
-    };
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
-    let missing = voters.filter(|name| **name != parts.name && !is_ready(name)).cloned().collect();
+    let missing = voters
+        .filter(|name| **name != parts.name && !crate::health::is_ready(&view, name))
+        .cloned()
+        .collect();
     Some((if parts.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
 }
