@@ -51,6 +51,8 @@ use crate::admission::pod_security::Level;
 use crate::admission::{Admission, Review};
 use crate::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject, User};
 use crate::bugs::Bugs;
+use crate::callbacks::{Callbacks, NoCallbacks};
+use crate::expressions::{Expressions, NoExpressions};
 use crate::registry::{Registry, Resources};
 use crate::seams::{Beats, Clock, Ids, Leaders};
 use crate::status::Status;
@@ -186,6 +188,21 @@ pub struct Written {
     pub warnings: Vec<String>,
 }
 
+/// What a decision may have to wait for, beside the store.
+#[derive(Clone)]
+pub struct Outside {
+    /// Servers of others.
+    pub callbacks: Arc<dyn Callbacks>,
+    /// What runs CEL.
+    pub expressions: Arc<dyn Expressions>,
+}
+
+impl Default for Outside {
+    fn default() -> Self {
+        Self { callbacks: Arc::new(NoCallbacks), expressions: Arc::new(NoExpressions) }
+    }
+}
+
 /// The verbs. Cheap to clone.
 #[derive(Clone)]
 pub struct Pipeline {
@@ -196,6 +213,7 @@ pub struct Pipeline {
     admission: Admission,
     beats: Option<Arc<dyn Beats>>,
     leaders: Option<Arc<dyn Leaders>>,
+    outside: Outside,
     registry: Registry,
     turns: Turns,
     alarm: Alarm,
@@ -223,6 +241,7 @@ impl Pipeline {
             admission,
             beats: None,
             leaders: None,
+            outside: Outside::default(),
             registry,
             turns: Turns::default(),
             alarm: Alarm::default(),
@@ -257,6 +276,26 @@ impl Pipeline {
     pub fn with_leaders(mut self, leaders: Arc<dyn Leaders>) -> Self {
         self.leaders = Some(leaders);
         self
+    }
+
+    /// The same where servers of others can be called.
+    #[must_use]
+    pub fn with_callbacks(mut self, callbacks: Arc<dyn Callbacks>) -> Self {
+        self.outside.callbacks = callbacks;
+        self
+    }
+
+    /// The same where expressions can be run.
+    #[must_use]
+    pub fn with_expressions(mut self, expressions: Arc<dyn Expressions>) -> Self {
+        self.outside.expressions = expressions;
+        self
+    }
+
+    /// What decisions may wait for.
+    #[must_use]
+    pub fn outside(&self) -> &Outside {
+        &self.outside
     }
 
     /// The same with the resources of another.

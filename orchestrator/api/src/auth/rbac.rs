@@ -11,7 +11,6 @@
 //! made them, they count all the same.
 
 pub mod defaults;
-mod memory;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -32,7 +31,7 @@ use serde_json::Value;
 
 use super::token::account_name;
 use super::{Attributes, Decision, Subject, User};
-use memory::Memory;
+use crate::memory::Memory;
 
 /// The name of a ServiceAccount's user, before `namespace:name`.
 pub const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";

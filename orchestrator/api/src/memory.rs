@@ -12,7 +12,7 @@ const PLACES_MAX: usize = 4096;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Memory<Text>(Mutex<BTreeMap<String, Remembered<Text>>>);
+pub(crate) struct Memory<Text>(Mutex<BTreeMap<String, Remembered<Text>>>);
 
 #[derive(Debug)]
 struct Remembered<Text> {
@@ -34,7 +34,7 @@ impl<Text> Default for Memory<Text> {
 
 impl<Text> Memory<Text> {
     /// What stands in the records of a place: as it was read the last time, if they are the same.
-    pub(super) fn recall<'a, Records: Iterator<Item = &'a Arc<Record>>>(
+    pub(crate) fn recall<'a, Records: Iterator<Item = &'a Arc<Record>>>(
         &self,
         place: &str,
         records: impl Fn() -> Records,

@@ -1,0 +1,111 @@
+//! Calls from the API to servers of others: webhooks of admission and conversion, and whatever else a `clientConfig` names.
+//!
+//! The pipeline says whom it wants to ask and how patient it is. How they are reached is handed in, like the time.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use podium_types::object::{i64_at, str_at};
+use serde_json::Value;
+
+/// The way to servers of others.
+pub trait Callbacks: Send + Sync {
+    /// POSTs JSON over TLS, and gives the body of a successful answer. Dropping the future ends the call.
+    fn post<'a>(
+        &'a self,
+        callee: &'a Callee,
+        body: Bytes,
+        patience: Patience,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>>;
+}
+
+/// Who is called.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Callee {
+    /// Where they are.
+    pub place: Place,
+    /// Who vouches for their certificate, in PEM; the public authorities if it is empty.
+    pub authorities: Vec<u8>,
+}
+
+/// Where a server is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Place {
+    /// In a ready pod of a Service. Its certificate is for `NAME.NAMESPACE.svc`.
+    Service {
+        /// Of the Service.
+        namespace: String,
+        /// Of the Service.
+        name: String,
+        /// Of the Service, not of its pods.
+        port: u16,
+        /// With a slash in front.
+        path: String,
+    },
+    /// Anywhere: `https://…`.
+    Url(String),
+}
+
+/// How much a call may cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Patience {
+    /// For all of it, from finding the server to the answer's last byte.
+    pub time: Duration,
+    /// Nothing behind so many bytes of an answer is read.
+    pub answer_bytes: usize,
+}
+
+/// Why a call gave no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// Nobody was there, or not who should be.
+    #[error("failed to call webhook: {0}")]
+    Unreachable(String),
+    /// Clients know this by Go's words.
+    #[error("failed to call webhook: context deadline exceeded (no answer within {0:?})")]
+    TooSlow(Duration),
+    /// More than [`Patience::answer_bytes`].
+    #[error("the answer has more than {0} bytes")]
+    TooLarge(usize),
+    /// The answer's status is none of success.
+    #[error("the server answered with status {0}")]
+    Refused(u16),
+}
+
+impl Callee {
+    /// Whom a `clientConfig` names that was validated.
+    #[must_use]
+    pub fn of(config: &Value) -> Self {
+        let service = |field| str_at(config, &["service", field]);
+        let port = i64_at(config, &["service", "port"]).and_then(|port| port.try_into().ok());
+        let place = match str_at(config, &["url"]) {
+            Some(url) => Place::Url(url.to_owned()),
+            None => Place::Service {
+                namespace: service("namespace").unwrap_or_default().to_owned(),
+                name: service("name").unwrap_or_default().to_owned(),
+                port: port.unwrap_or(443),
+                path: service("path").filter(|path| !path.is_empty()).unwrap_or("/").to_owned(),
+            },
+        };
+        let bundle = str_at(config, &["caBundle"]).unwrap_or_default();
+        Self { place, authorities: STANDARD.decode(bundle).unwrap_or_default() }
+    }
+}
+
+/// A server that can reach nobody, as in the simulator.
+#[derive(Debug, Default)]
+pub struct NoCallbacks;
+
+impl Callbacks for NoCallbacks {
+    fn post<'a>(
+        &'a self,
+        _: &'a Callee,
+        _: Bytes,
+        _: Patience,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async { Err(CallError::Unreachable("this server calls nobody".to_owned())) })
+    }
+}

@@ -1,0 +1,85 @@
+//! Expressions in CEL, which users write into rules, conditions and policies.
+//!
+//! Nothing here parses or runs one: that can take for ever and can panic, so it is done in a process of its own.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use podium_types::validation::Cause;
+use serde_json::{Map, Value};
+
+/// What understands CEL.
+pub trait Expressions: Send + Sync {
+    /// Says of each expression why it cannot be run with variables of these names, if it cannot.
+    fn check<'a>(
+        &'a self,
+        expressions: &'a [String],
+        variables: &'a [&'a str],
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, Stopped>>;
+
+    /// Gives the value of each expression, or why it has none.
+    fn evaluate<'a>(
+        &'a self,
+        evaluation: &'a Evaluation,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>>;
+
+    /// What the `x-kubernetes-validations` of a schema have against an object, in the place of `old` if there is one.
+    fn judge<'a>(
+        &'a self,
+        schema: &'a Arc<Value>,
+        object: &'a Value,
+        old: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>>;
+}
+
+/// Expressions, and all that they can see.
+#[derive(Debug, Clone, Default)]
+pub struct Evaluation {
+    /// By name: `object`, `request`.
+    pub bindings: Map<String, Value>,
+    /// Names and expressions of what is seen as `variables.NAME`. Each sees those before it.
+    pub variables: Vec<(String, String)>,
+    /// Whose values are wanted.
+    pub expressions: Vec<String>,
+}
+
+/// That no answer came: the expressions took too much time or memory, or there is nobody to run them.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Stopped(pub String);
+
+/// A server that runs no expressions, as in the simulator.
+#[derive(Debug, Default)]
+pub struct NoExpressions;
+
+impl NoExpressions {
+    fn refuse<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, Stopped>> {
+        Box::pin(async { Err(Stopped("this server runs no expressions".to_owned())) })
+    }
+}
+
+impl Expressions for NoExpressions {
+    fn check<'a>(
+        &'a self,
+        _: &'a [String],
+        _: &'a [&'a str],
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, Stopped>> {
+        Self::refuse()
+    }
+
+    fn evaluate<'a>(
+        &'a self,
+        _: &'a Evaluation,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+        Self::refuse()
+    }
+
+    fn judge<'a>(
+        &'a self,
+        _: &'a Arc<Value>,
+        _: &'a Value,
+        _: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>> {
+        Self::refuse()
+    }
+}
