@@ -6,7 +6,8 @@
 //!
 //! The structure is text, one line per type (`io.k8s.api.apps.v1.DeploymentSpec`), each followed by a line per field: a
 //! space, the name, a space, the shape. Shapes are one letter (see `shape`), `[` before that of a list's items, `{` before
-//! that of a map's values, or `@` and a type's name. Where a field has a number in protobuf, a space and that of
+//! that of a map's values, or `@` and a type's name (`?`: that or a boolean, `|`: that or a list).
+//! Where a field has a number in protobuf, a space and that of
 //! `protobuf.txt` follow (`protobuf.awk` says how this file is made, and what it means).
 
 mod own_kinds;
@@ -24,6 +25,7 @@ use k8s_openapi::schemars::generate::SchemaSettings;
 use serde_json::Value;
 
 const REFERENCE: &str = "#/$defs/";
+const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
 const PROTOBUF: &str = include_str!("protobuf.txt");
 
 fn main() {
@@ -51,6 +53,7 @@ macro_rules! kinds {
         use k8s_openapi::api::{apps, authentication, authorization, autoscaling, certificates};
         use k8s_openapi::api::{coordination, core, discovery, events, networking, policy, rbac};
         use k8s_openapi::api::{batch, node, resource, scheduling};
+        use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
         use k8s_openapi::apimachinery::pkg::apis::meta;
 
         /// Adds the schema of all of them.
@@ -70,7 +73,20 @@ fn definitions() -> BTreeMap<String, Value> {
     kinds::add(&mut generator);
     let mut definitions: BTreeMap<_, _> = generator.take_definitions(true).into_iter().collect();
     definitions.extend(own_kinds::definitions());
+    settle_schemas(&mut definitions);
     definitions
+}
+
+/// What the schema of a custom kind has in several forms is anything to clients, and the mark of a status is an object without fields.
+fn settle_schemas(definitions: &mut BTreeMap<String, Value>) {
+    for (name, schema) in definitions {
+        let Some(name) = name.strip_prefix(EXTENSIONS) else { continue };
+        if name == ".JSON" || name.starts_with(".JSONSchemaPropsOr") {
+            *schema = serde_json::json!({"description": schema["description"]});
+        } else if name == ".CustomResourceSubresourceStatus" {
+            schema["properties"] = serde_json::json!({});
+        }
+    }
 }
 
 fn structure(definitions: &BTreeMap<String, Value>) -> String {
@@ -141,6 +157,10 @@ fn named_shape(name: &str, definitions: &BTreeMap<String, Value>) -> String {
         "MicroTime" => "T".to_owned(),
         "Quantity" => "q".to_owned(),
         "IntOrString" => "o".to_owned(),
+        "JSONSchemaPropsOrBool" => format!("?{EXTENSIONS}.JSONSchemaProps"),
+        "JSONSchemaPropsOrArray" | "JSONSchemaPropsOrStringArray" => {
+            format!("|{EXTENSIONS}.JSONSchemaProps")
+        }
         _ if definitions.get(name).is_some_and(|schema| schema.get("properties").is_some()) => {
             format!("@{name}")
         }

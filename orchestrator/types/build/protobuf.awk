@@ -3,6 +3,8 @@
 #
 #   awk -f protobuf.awk $(ls k8s.io/api/*/v[12]/*.go k8s.io/apimachinery/pkg/apis/meta/v1/*.go | grep -v _test.go) > protobuf.txt
 #
+# Those of k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1 follow in the same way.
+#
 # The build fails where it lacks a field. The same tags stand in the type information of kubectl.
 #
 # A line for each message; a space, the name in JSON and the number for each field. Structs that JSON has inline are messages of

@@ -40,6 +40,7 @@ macro_rules! kinds {
         /// The types of k8s-openapi that the schemas are derived from, for the tests that compare both.
         #[cfg(test)]
         pub(crate) mod typed {
+            use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
             use k8s_openapi::api::{apps, authentication, authorization, batch, certificates, coordination};
             use k8s_openapi::api::{core, discovery, events, networking, policy, rbac, scheduling};
             use k8s_openapi::api::{autoscaling, node, resource};

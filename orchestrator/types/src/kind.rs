@@ -22,6 +22,8 @@ pub struct Kind {
     pub name: Name,
     /// As it stands in the field `apiVersion`.
     api_version: Name,
+    /// What lists of it are called, unless that is its name and `List`.
+    list_name: Option<Name>,
     /// Its fields.
     pub schema: Schema,
 }
@@ -40,7 +42,19 @@ impl Kind {
             "" => version.clone(),
             group => format!("{group}/{version}").into(),
         };
-        Self { group, version, name: name.into(), api_version, schema }
+        Self { group, version, name: name.into(), api_version, list_name: None, schema }
+    }
+
+    /// The same with another name for lists of it.
+    #[must_use]
+    pub fn listed_as(self, name: impl Into<Name>) -> Self {
+        Self { list_name: Some(name.into()), ..self }
+    }
+
+    /// As it stands in the field `kind` of a list of it.
+    #[must_use]
+    pub fn list_name(&self) -> Name {
+        self.list_name.clone().unwrap_or_else(|| format!("{}List", self.name).into())
     }
 
     /// A kind whose fields the build script has derived.
@@ -82,15 +96,21 @@ pub fn definition_name(group: &str, version: &str, name: &str) -> String {
     match group {
         "" => format!("io.k8s.api.core.{version}.{name}"),
         "meta.k8s.io" => format!("io.k8s.apimachinery.pkg.apis.meta.{version}.{name}"),
+        "apiextensions.k8s.io" => {
+            format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.{version}.{name}")
+        }
         "metrics.k8s.io" => format!("io.k8s.metrics.pkg.apis.metrics.{version}.{name}"),
         _ if group == first || group.ends_with(".k8s.io") => {
             format!("io.k8s.api.{first}.{version}.{name}")
         }
-        _ => {
-            let domain: Vec<&str> = group.rsplit('.').collect();
-            format!("{}.{version}.{name}", domain.join("."))
-        }
+        _ => domain_name(group, version, name),
     }
+}
+
+/// The same of a kind that is not Kubernetes' own, whatever its group.
+pub(crate) fn domain_name(group: &str, version: &str, name: &str) -> String {
+    let domain: Vec<&str> = group.rsplit('.').collect();
+    format!("{}.{version}.{name}", domain.join("."))
 }
 
 #[cfg(test)]

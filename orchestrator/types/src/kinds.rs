@@ -78,6 +78,9 @@ kinds! {
         CLUSTER_TRUST_BUNDLES = cluster_trust_bundle: certificates::v1::ClusterTrustBundle;
         POD_CERTIFICATE_REQUESTS = pod_certificate_request: certificates::v1::PodCertificateRequest;
     }
+    apiextensions {
+        CUSTOM_RESOURCE_DEFINITIONS = custom_resource_definition: apiextensions::v1::CustomResourceDefinition;
+    }
     discovery {
         ENDPOINT_SLICES = endpoint_slice: discovery::v1::EndpointSlice;
     }

@@ -14,6 +14,7 @@ mod enlist;
 pub mod bugs;
 pub mod canonical;
 pub mod cidr;
+pub mod custom;
 mod defaults;
 pub mod int_or_string;
 pub mod key;

@@ -114,7 +114,7 @@ impl Document {
     fn kind(&mut self, kind: &Kind) {
         let name = kind.schema.definition().to_owned();
         if let Some(given) = kind.schema.given() {
-            self.given.insert(name.clone(), whole(given));
+            self.given.insert(name.clone(), whole(&given));
         }
         let (marks, mark) =
             (self.wanted.entry(name).or_default(), gvk(&kind.group, &kind.version, &kind.name));

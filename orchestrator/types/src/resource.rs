@@ -10,6 +10,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use crate::custom;
 use crate::key::GroupResource;
 use crate::kind::{Kind, Name};
 use crate::names;
@@ -245,6 +246,8 @@ pub struct Definition {
     pub merge_marks: &'static [Mark],
     /// What its values mean.
     pub rules: Arc<dyn Rules>,
+    /// What more there is to say of a version of a custom kind.
+    pub custom: Option<Arc<custom::Version>>,
 }
 
 impl Definition {
@@ -276,6 +279,7 @@ impl Definition {
             counts_generations: false,
             merge_marks: &[],
             rules: Arc::new(rules),
+            custom: None,
         }
     }
 

@@ -6,19 +6,23 @@
 //! tree for those who merge patches.
 //!
 //! The tree of the built-in kinds is derived from k8s-openapi at build time (`build/main.rs`), and unpacked when it is first
-//! used. A custom kind brings its own, compiled from OpenAPI.
+//! used. A custom kind brings its own, compiled from OpenAPI; its objects are read by what
+//! `structural` makes of that, and a wrong type in them is left to validation.
 
 mod compile;
 mod cursor;
+mod custom;
 mod decode;
 mod foreign;
 mod merge;
 mod owners;
 mod protobuf;
+pub(crate) mod structural;
 mod tree;
 pub mod weight;
 mod zeros;
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::io::Read as _;
 use std::sync::Arc;
@@ -34,9 +38,12 @@ pub use owners::{ItemKey, Parts};
 pub use protobuf::{ProtobufError, read_protobuf};
 pub use zeros::without_zeros;
 
+pub(crate) use decode::custom::prune;
 pub(crate) use merge::{SET, by, merge_of, retain, retaining};
 pub(crate) use owners::mark;
 
+use custom::Custom;
+use structural::Node;
 use tree::{Shape, Tree};
 
 /// The fields of a kind. Cheap to clone.
@@ -48,14 +55,6 @@ enum Source {
     /// A definition of the build script's.
     BuiltIn(Arc<str>),
     Custom(Arc<Custom>),
-}
-
-struct Custom {
-    definition: String,
-    /// As it was given: what OpenAPI documents show.
-    schema: Value,
-    tree: Tree,
-    root: Shape,
 }
 
 /// A file of the build script's.
@@ -74,9 +73,20 @@ impl Schema {
 
     /// An OpenAPI v3 schema with everything in its place (without references), as custom kinds have it. Metadata is added.
     #[must_use]
-    pub fn custom(definition: String, schema: Value) -> Self {
-        let (tree, root) = compile::compile(&definition, &schema);
-        Self(Source::Custom(Arc::new(Custom { definition, schema, tree, root })))
+    pub fn custom(definition: String, schema: impl Borrow<Value>) -> Self {
+        Self(Source::Custom(Arc::new(Custom::new(definition, schema.borrow()))))
+    }
+
+    /// Whether somebody has given it.
+    #[must_use]
+    pub fn is_custom(&self) -> bool {
+        self.as_custom().is_some()
+    }
+
+    /// What tells the schema of a custom kind from all others.
+    #[must_use]
+    pub fn digest(&self) -> Option<&[u8]> {
+        self.as_custom().map(|custom| &custom.digest[..])
     }
 
     /// Under which name it stands in OpenAPI documents.
@@ -88,25 +98,34 @@ impl Schema {
         }
     }
 
-    /// What was given for a custom kind.
-    pub(crate) fn given(&self) -> Option<&Value> {
+    /// What was given for a custom kind, read anew.
+    pub(crate) fn given(&self) -> Option<Value> {
+        self.as_custom().map(Custom::given)
+    }
+
+    /// What a custom kind says of whole objects.
+    pub(crate) fn structure(&self) -> Option<&Node> {
+        self.as_custom().map(|custom| &custom.compiled().structure)
+    }
+
+    fn as_custom(&self) -> Option<&Custom> {
         match &self.0 {
             Source::BuiltIn(_) => None,
-            Source::Custom(custom) => Some(&custom.schema),
+            Source::Custom(custom) => Some(custom),
         }
     }
 
     fn tree(&self) -> &Tree {
         match &self.0 {
             Source::BuiltIn(_) => Tree::built_in(),
-            Source::Custom(custom) => &custom.tree,
+            Source::Custom(custom) => &custom.compiled().tree,
         }
     }
 
     fn root(&self) -> &Shape {
         match &self.0 {
             Source::BuiltIn(definition) => Tree::built_in().root(definition),
-            Source::Custom(custom) => &custom.root,
+            Source::Custom(custom) => &custom.compiled().root,
         }
     }
 }

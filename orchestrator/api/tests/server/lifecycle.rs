@@ -33,6 +33,10 @@ fn example(resource: &str) -> Value {
         "clusterupgrades" => json!({"spec": {"channel": {"url": "https://example.com/podium"}}}),
         "controllerrevisions" => json!({"revision": 1, "data": {"spec": {"any": "thing"}}}),
         "cronjobs" => json!({"spec": {"schedule": "@daily", "jobTemplate": example("jobs")}}),
+        "customresourcedefinitions" => json!({"spec": {
+            "group": "example.org", "scope": "Cluster", "names": {"plural": "lives", "kind": "Life"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}],
+        }}),
         "daemonsets" | "deployments" | "replicasets" | "statefulsets" => workload,
         "jobs" => {
             json!({"spec": {"template": {"spec": {"restartPolicy": "Never", "containers": pod["containers"]}}}})
@@ -111,6 +115,7 @@ fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
         "clusterupgrades" => vec!["cluster"],
+        "customresourcedefinitions" => vec!["lives.example.org"],
         "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
         _ => vec!["life-a", "life-b"],
     }

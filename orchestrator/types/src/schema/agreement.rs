@@ -39,8 +39,14 @@ fn full(shape: &Shape, text: &str) -> Value {
         Shape::IntOrString => json!(text),
         Shape::List(items) => json!([full(items, text)]),
         Shape::Map(values) => json!({text: full(values, text)}),
-        Shape::Object(index) => {
+        Shape::Object(index) | Shape::Either(index, _) => {
             let ty = Tree::built_in().ty(*index);
+            // Schemas hold schemas: those of the second level are empty.
+            let text = match (ty.name(), text) {
+                ("JSONSchemaProps", "") => return json!({}),
+                ("JSONSchemaProps", _) => "",
+                _ => text,
+            };
             let value = |field: &Field| {
                 let is_here =
                     |(of, name, _): &&(&str, &str, &str)| *of == ty.name() && *name == field.name;
@@ -203,8 +209,9 @@ fn compare<T: DeepMerge + Serialize + DeserializeOwned>(kind: &Kind, different: 
 }
 
 /// k8s-openapi also merges lists that are maps or sets for server-side apply alone; a strategic patch replaces those.
-const APPLY_ONLY: [&str; 11] = [
+const APPLY_ONLY: &[&str] = &[
     "CertificateSigningRequestStatus.conditions",
+    "CustomResourceDefinitionStatus.conditions",
     "NodePodPreemptionPolicy.disableResizePreemption",
     "PodStatus.nodeAllocatableResourceClaimStatuses",
     "PodStatus.volumeHealth",

@@ -1,28 +1,22 @@
 //! From the OpenAPI schema of a custom kind to a field tree.
 //!
-//! Such a schema is structural: everything stands in its place, and says its type. What it does not name is dropped from
-//! objects, unless it asks to keep it.
+//! The tree says who can own what of an object. What objects may hold is in [`super::structural`].
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::owners::{self, Owners};
+use super::structural::{EMBEDDED, HEAD, INT_OR_STRING, MAP_TYPE, PRESERVE};
 use super::tree::{Field, Shape, Tree, Type, Wire};
 use crate::kind::Name;
 
-const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+pub(super) const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// The tree, and the shape of whole objects in it.
 pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, Shape) {
     let mut types = Types::default();
-    let metadata = types.borrow(Tree::built_in().root(METADATA));
-    let mut fields = types.fields(definition, schema);
-    fields.retain(|field| !["apiVersion", "kind", "metadata"].contains(&&*field.name));
-    fields.push(field("apiVersion", Shape::String));
-    fields.push(field("kind", Shape::String));
-    fields.push(field("metadata", metadata));
-    let root = types.add(definition.to_owned(), fields);
+    let root = types.object(definition, schema, true);
     (Tree::new(types.all), root)
 }
 
@@ -39,11 +33,6 @@ struct Types {
 }
 
 impl Types {
-    fn add(&mut self, definition: String, fields: Vec<Field>) -> Shape {
-        self.all.push(Type::new(definition.into(), fields));
-        Shape::Object(self.all.len() - 1)
-    }
-
     /// The same shape with the types that it refers to in this tree.
     fn borrow(&mut self, shape: &Shape) -> Shape {
         match shape {
@@ -69,37 +58,44 @@ impl Types {
         }
     }
 
-    fn fields(&mut self, owner: &str, schema: &Value) -> Vec<Field> {
-        let properties = schema["properties"].as_object().into_iter().flatten();
-        let field = |(name, schema): (&String, &Value)| Field {
-            owners: owners::of_custom(schema),
-            ..field(name, self.shape(&format!("{owner}.{name}"), schema))
-        };
-        properties.map(field).collect()
+    fn field(&mut self, name: &str, schema: &Value) -> Field {
+        Field { owners: owners::of_custom(schema), ..field(name, self.shape(schema)) }
     }
 
-    fn shape(&mut self, path: &str, schema: &Value) -> Shape {
-        let flag = |name: &str| schema[name].as_bool() == Some(true);
-        if flag("x-kubernetes-int-or-string") {
-            return Shape::IntOrString;
+    /// `is_resource`: whether it says what it is, and has metadata.
+    fn object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> Shape {
+        let properties = schema["properties"].as_object().into_iter().flatten();
+        let own = properties.filter(|(name, _)| !is_resource || !HEAD.contains(&name.as_str()));
+        let mut fields: Vec<_> = own.map(|(name, schema)| self.field(name, schema)).collect();
+        if is_resource {
+            let metadata = self.borrow(Tree::built_in().root(METADATA));
+            let shapes = [Shape::String, Shape::String, metadata];
+            fields.extend(HEAD.iter().zip(shapes).map(|(name, shape)| field(name, shape)));
         }
-        if flag("x-kubernetes-preserve-unknown-fields") {
-            return Shape::Any;
+        let mut ty = Type::new(definition.to_owned().into(), fields);
+        ty.whole = schema[MAP_TYPE] == "atomic";
+        let others = &schema["additionalProperties"];
+        if others.is_object() || *others == true || schema[PRESERVE] == true {
+            ty.others = Some(Box::new(self.field("", others)));
         }
-        match (schema["type"].as_str(), schema["format"].as_str()) {
-            (Some("string"), _) => Shape::String,
-            (Some("boolean"), _) => Shape::Bool,
-            (Some("integer"), Some("int32")) => Shape::Int32,
-            (Some("integer"), _) => Shape::Int64,
-            (Some("number"), _) => Shape::Double,
-            (Some("array"), _) => Shape::List(Box::new(self.shape(path, &schema["items"]))),
-            (Some("object"), _) if schema["additionalProperties"].is_object() => {
-                Shape::Map(Box::new(self.shape(path, &schema["additionalProperties"])))
-            }
-            (Some("object"), _) => {
-                let fields = self.fields(path, schema);
-                self.add(path.to_owned(), fields)
-            }
+        self.all.push(ty);
+        Shape::Object(self.all.len() - 1)
+    }
+
+    fn shape(&mut self, schema: &Value) -> Shape {
+        let is_resource = schema[EMBEDDED] == true;
+        let says = |word: &&str| !schema[*word].is_null();
+        let is_free = schema[PRESERVE] == true
+            && !is_resource
+            && !["properties", "additionalProperties", MAP_TYPE].iter().any(says);
+        match schema["type"].as_str() {
+            _ if schema[INT_OR_STRING] == true => Shape::IntOrString,
+            Some("string") => Shape::String,
+            Some("boolean") => Shape::Bool,
+            Some("integer") => Shape::Int64,
+            Some("number") => Shape::Double,
+            Some("array") => Shape::List(Box::new(self.shape(&schema["items"]))),
+            Some("object") if !is_free => self.object("", schema, is_resource),
             _ => Shape::Any,
         }
     }
@@ -136,7 +132,7 @@ mod tests {
             json!({"size": 3, "labels": {"a": "b"}, "free": {"x": [1]}})
         );
         let wrong = json!({"spec": {"size": "3"}});
-        let error = check(&kind, wrong, FieldValidation::Warn).expect_err("a text is no size");
-        assert!(error.to_string().contains("spec.size"), "{error}");
+        let kept = check(&kind, wrong.clone(), FieldValidation::Strict).expect("all is known");
+        assert_eq!(kept.object, wrong, "a wrong type is for validation to find");
     }
 }

@@ -35,7 +35,8 @@ impl<'a> Cursor<'a> {
     pub fn field(self, name: &str) -> Option<Self> {
         match self.shape {
             Shape::Object(index) => {
-                let field = self.tree.ty(*index).field(name)?;
+                let ty = self.tree.ty(*index);
+                let field = ty.field(name).or(ty.others.as_deref())?;
                 let (shape, merge, owners) = (&field.shape, field.merge, &field.owners);
                 Some(Self { shape, merge, owners, ..self })
             }

@@ -1,13 +1,14 @@
 //! Decoding by the field tree.
 
 mod context;
+pub(super) mod custom;
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::tree::{Shape, Tree};
+use super::tree::{Other, Shape, Tree};
 use crate::kind::Kind;
 use crate::quantity::Quantity;
 use crate::time;
@@ -66,6 +67,9 @@ pub fn decode(
     bytes: &[u8],
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
+    if let Some(node) = kind.schema.structure() {
+        return custom::decode(node, bytes, validation);
+    }
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let mut context = Context::new(kind.schema.tree());
     let object = Seed { shape: kind.schema.root(), context: &mut context }
@@ -84,6 +88,9 @@ pub fn check(
     object: Value,
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
+    if let Some(node) = kind.schema.structure() {
+        return custom::check(node, object, validation);
+    }
     let mut context = Context::new(kind.schema.tree());
     let object = Seed { shape: kind.schema.root(), context: &mut context }
         .deserialize(object)
@@ -233,7 +240,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
-        if matches!(self.shape, Shape::Bool | Shape::Any) {
+        if matches!(self.shape, Shape::Bool | Shape::Any | Shape::Either(_, Other::Bool)) {
             return Ok(Some(Value::Bool(value)));
         }
         self.context.mismatch("bool", self.shape);
@@ -262,7 +269,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
         let Shape::List(shape) = self.shape else {
-            if *self.shape == Shape::Any {
+            if matches!(self.shape, Shape::Any | Shape::Either(_, Other::List)) {
                 let mut list = Vec::new();
                 while let Some(item) = items.next_element()? {
                     list.push(item);
@@ -287,7 +294,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let object = match self.shape {
-            Shape::Object(index) => self.fields(*index, map)?,
+            Shape::Object(index) | Shape::Either(index, _) => self.fields(*index, map)?,
             Shape::Map(shape) => self.entries(shape, map)?,
             Shape::Any => {
                 let mut object = Map::new();
@@ -330,7 +337,7 @@ fn zero(shape: &Shape) -> Value {
         Shape::Int32 | Shape::Int64 | Shape::Double | Shape::IntOrString => Value::from(0),
         Shape::Quantity => Value::from("0"),
         Shape::List(_) => Value::Array(Vec::new()),
-        Shape::Map(_) | Shape::Object(_) => Value::Object(Map::new()),
+        Shape::Map(_) | Shape::Object(_) | Shape::Either(..) => Value::Object(Map::new()),
     }
 }
 

@@ -54,7 +54,10 @@ impl Owners {
     pub(super) fn parts<'a>(&'a self, shape: &Shape, ty: impl Fn(usize) -> &'a Type) -> Parts<'a> {
         match (shape, self) {
             (Shape::Any, Self::Usual) => Parts::Any,
-            (Shape::Object(index), Self::Usual) if !ty(*index).whole => Parts::Fields,
+            (Shape::Object(index), Self::Usual) if !ty(*index).whole => {
+                let is_map = ty(*index).fields().is_empty() && ty(*index).others.is_some();
+                if is_map { Parts::Entries } else { Parts::Fields }
+            }
             (Shape::Map(_), Self::Usual) => Parts::Entries,
             (Shape::List(_), Self::Values) => Parts::Values,
             (Shape::List(_), Self::Items(keys)) => Parts::Items(keys),

@@ -16,8 +16,8 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::tree::{Field, Shape, Tree, Type};
-use super::{Schema, weight};
+use super::tree::{Field, Other, Shape, Tree, Type};
+use super::{Schema, structural, weight};
 use crate::kind::Kind;
 use crate::time;
 use wire::{Fields, Raw, Truncated};
@@ -75,6 +75,9 @@ impl Schema {
     /// Whether objects of the kind exist in protobuf. Custom ones do not.
     #[must_use]
     pub fn has_protobuf(&self) -> bool {
+        if self.is_custom() {
+            return false;
+        }
         let Shape::Object(index) = self.root() else { return false };
         self.tree().ty(*index).fields().iter().any(|field| field.wire.way != 0)
     }
@@ -246,7 +249,7 @@ impl<'t> Reader<'t> {
         Ok(match (shape, raw) {
             (Shape::Bool, Raw::Number(number)) => (number != 0).into(),
             (Shape::Int32 | Shape::Int64, Raw::Number(number)) => number.cast_signed().into(),
-            (Shape::Double, Raw::Fixed(bits)) => f64::from_bits(bits).into(),
+            (Shape::Double, Raw::Fixed(bits)) => structural::number(f64::from_bits(bits)),
             (Shape::String, raw @ Raw::Bytes(_)) => text(Some(raw))?.into(),
             (Shape::Bytes, Raw::Bytes(bytes)) => STANDARD.encode(bytes).into(),
             (Shape::Time | Shape::MicroTime, Raw::Bytes(message)) => read_time(message)?,
@@ -267,6 +270,9 @@ impl<'t> Reader<'t> {
             (Shape::Object(index), Raw::Bytes(message)) => {
                 Value::Object(self.object(*index, message)?)
             }
+            (Shape::Either(index, other), Raw::Bytes(message)) => {
+                self.either(*index, *other, message)?
+            }
             // A list that is not a field's: Go gives it a type, and protobuf a message with its items.
             (Shape::List(shape), Raw::Bytes(message)) => {
                 let mut items = Vec::new();
@@ -277,6 +283,22 @@ impl<'t> Reader<'t> {
             }
             _ => return Err(mismatch()),
         })
+    }
+
+    /// A message with a field for each form. No list is allowed in the place of a schema, so its items are not read.
+    fn either(
+        &mut self,
+        index: usize,
+        other: Other,
+        message: &[u8],
+    ) -> Result<Value, ProtobufError> {
+        let object = if other == Other::Bool { 2 } else { 1 };
+        match (part(message, object)?, other) {
+            (Some(Raw::Bytes(message)), _) => self.object(index, message).map(Value::Object),
+            (Some(_), _) => Err(mismatch()),
+            (None, Other::Bool) => Ok((number(part(message, 1)?)? != 0).into()),
+            (None, Other::List) => Ok(Value::Array(Vec::new())),
+        }
     }
 }
 

@@ -29,6 +29,15 @@ pub(crate) enum Shape {
     Map(Box<Shape>),
     /// An object with known fields: an index into [`Tree::ty`].
     Object(usize),
+    /// Such an object or something else, which is not looked into: the schemas of custom kinds have these.
+    Either(usize, Other),
+}
+
+/// What may stand in the place of an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Other {
+    Bool,
+    List,
 }
 
 /// A field of an object.
@@ -70,6 +79,8 @@ pub(crate) struct Type {
     pub(crate) definition: Name,
     /// Whether it has one owner, wherever it stands.
     pub(crate) whole: bool,
+    /// What stands under all other names, where a custom kind has such.
+    pub(crate) others: Option<Box<Field>>,
     /// By name.
     fields: Vec<Field>,
 }
@@ -77,7 +88,7 @@ pub(crate) struct Type {
 impl Type {
     pub(crate) fn new(definition: Name, mut fields: Vec<Field>) -> Self {
         fields.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Self { definition, whole: false, fields }
+        Self { definition, whole: false, others: None, fields }
     }
 
     /// `DeploymentSpec`
@@ -176,6 +187,7 @@ fn parse(text: &'static str) -> Tree {
 
 fn parse_shape(text: &str, definitions: &[&str]) -> Shape {
     let (head, rest) = text.split_at(1);
+    let index = || definitions.binary_search(&rest).expect("the build script has every type");
     match head {
         "s" => Shape::String,
         "b" => Shape::Bool,
@@ -189,9 +201,9 @@ fn parse_shape(text: &str, definitions: &[&str]) -> Shape {
         "o" => Shape::IntOrString,
         "[" => Shape::List(Box::new(parse_shape(rest, definitions))),
         "{" => Shape::Map(Box::new(parse_shape(rest, definitions))),
-        "@" => Shape::Object(
-            definitions.binary_search(&rest).expect("the build script has every type"),
-        ),
+        "@" => Shape::Object(index()),
+        "?" => Shape::Either(index(), Other::Bool),
+        "|" => Shape::Either(index(), Other::List),
         _ => Shape::Any,
     }
 }

@@ -1,5 +1,7 @@
 //! How much memory the structure of a body takes once it is read, told before it is: five bytes of JSON can be a map of six hundred.
 
+use serde_json::Value;
+
 /// A map that is not empty has a whole node of a B-tree.
 pub const MAP_BYTES: usize = 640;
 /// An item of a list or a map, and as much again that is kept free for the next ones.
@@ -26,6 +28,22 @@ pub fn of_json(json: &[u8]) -> usize {
         }
     }
     weight
+}
+
+/// About the same of a value in memory, with its texts; and how many maps and lists stand in each other in it.
+pub(crate) fn of_value(value: &Value) -> (usize, usize) {
+    let add = |(bytes, depth): (usize, usize), (name_bytes, item): (usize, &Value)| {
+        let (more, deeper) = of_value(item);
+        (bytes + ITEM_BYTES + name_bytes + more, depth.max(deeper + 1))
+    };
+    match value {
+        Value::Object(map) => {
+            map.iter().map(|(name, item)| (name.len(), item)).fold((MAP_BYTES, 1), add)
+        }
+        Value::Array(items) => items.iter().map(|item| (0, item)).fold((ITEM_BYTES, 1), add),
+        Value::String(text) => (text.len(), 0),
+        _ => (0, 0),
+    }
 }
 
 #[cfg(test)]

@@ -9,15 +9,19 @@ use super::Schema;
 use super::protobuf::is_zero;
 use super::tree::{Field, Shape, Tree};
 
-/// The object without fields that say nothing: empty lists and maps, and zeros that are the same as none.
+/// The object without fields that say nothing: empty lists and maps, and zeros that are the same as none. In the objects
+/// of custom kinds everything says something.
 #[must_use]
 pub fn without_zeros(schema: &Schema, object: &Value) -> Value {
+    if schema.is_custom() {
+        return object.clone();
+    }
     strip(schema.tree(), schema.root(), object)
 }
 
 fn strip(tree: &Tree, shape: &Shape, value: &Value) -> Value {
     match (shape, value) {
-        (Shape::Object(index), Value::Object(object)) => {
+        (Shape::Object(index) | Shape::Either(index, _), Value::Object(object)) => {
             let ty = tree.ty(*index);
             let fields = object.iter().filter_map(|(name, value)| {
                 let Some(field) = ty.field(name) else {

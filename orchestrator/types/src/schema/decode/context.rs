@@ -1,5 +1,7 @@
 //! Where the reader is in an object, and what it has found on the way.
 
+use std::fmt;
+
 use serde_json::{Map, Value};
 
 use super::super::tree::{Shape, Tree};
@@ -63,8 +65,16 @@ impl<'t> Context<'t> {
     pub(super) fn complain(&mut self, what: &str, name: &str) {
         let mut path = self.location();
         push_name(&mut path, name);
-        let complaint = format!("{what} field {}", quote(&path));
-        if self.complaints.len() < MAXIMUM_COMPLAINTS && !self.complaints.contains(&complaint) {
+        self.complain_of(what, &path);
+    }
+
+    /// The same of a field whose whole path is known.
+    pub(super) fn complain_of(&mut self, what: &str, path: &dyn fmt::Display) {
+        if self.complaints.len() == MAXIMUM_COMPLAINTS {
+            return;
+        }
+        let complaint = format!("{what} field {}", quote(&path.to_string()));
+        if !self.complaints.contains(&complaint) {
             self.complaints.push(complaint);
         }
     }
@@ -127,6 +137,6 @@ fn go_type(tree: &Tree, shape: &Shape) -> String {
         Shape::IntOrString => "intstr.IntOrString".to_owned(),
         Shape::List(items) => format!("[]{}", go_type(tree, items)),
         Shape::Map(values) => format!("map[string]{}", go_type(tree, values)),
-        Shape::Object(index) => tree.ty(*index).go_name().to_owned(),
+        Shape::Object(index) | Shape::Either(index, _) => tree.ty(*index).go_name().to_owned(),
     }
 }

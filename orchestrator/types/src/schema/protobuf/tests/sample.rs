@@ -8,12 +8,12 @@ use serde_json::{Map, Value, json};
 
 use super::MAGIC;
 use crate::kind::Kind;
-use crate::schema::tree::{Field, Shape, Tree};
+use crate::schema::tree::{Field, Other, Shape, Tree};
 use crate::time::print_micro_time;
 
 /// An object in which most fields have a value, and its body.
 pub(super) fn sample(kind: &Kind, seed: u64) -> (Value, Vec<u8>) {
-    let (mut object, content) = Dice(seed).value(kind.schema.root(), 2);
+    let (mut object, content) = Dice(seed, 0).value(kind.schema.root(), 2);
     object["apiVersion"] = json!(kind.api_version());
     object["kind"] = json!(kind.name);
     let what = [bytes(1, kind.api_version()), bytes(2, &*kind.name)].concat();
@@ -39,7 +39,8 @@ fn bytes(field: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     [&varint(u64::from(field) << 3 | 2), &varint(content.len() as u64), content].concat()
 }
 
-struct Dice(u64);
+/// What comes next, and in how many schemas of a custom kind it stands.
+struct Dice(u64, usize);
 
 impl Dice {
     fn roll(&mut self) -> i32 {
@@ -75,7 +76,17 @@ impl Dice {
                 (any.clone(), bytes(at, bytes(1, any.to_string())))
             }
             Shape::Object(index) => {
-                let (object, message) = self.object(Tree::built_in().ty(*index).fields());
+                let ty = Tree::built_in().ty(*index);
+                let deeper = usize::from(ty.name() == "JSONSchemaProps");
+                self.1 += deeper;
+                let (object, message) = self.object(if self.1 > 2 { &[] } else { ty.fields() });
+                self.1 -= deeper;
+                (object, bytes(at, message))
+            }
+            Shape::Either(_, Other::Bool) if count < 0 => (json!(true), bytes(at, number(1, 1))),
+            Shape::Either(index, other) => {
+                let field = if *other == Other::Bool { 2 } else { 1 };
+                let (object, message) = self.value(&Shape::Object(*index), field);
                 (object, bytes(at, message))
             }
             Shape::List(_) | Shape::Map(_) => {

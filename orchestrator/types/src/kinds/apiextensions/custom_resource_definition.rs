@@ -1,0 +1,86 @@
+//! CustomResourceDefinition: a kind that somebody adds to the API. What is made of one is in [`crate::custom`].
+//!
+//! `status.storedVersions` names every version that objects were ever written in. It grows by itself, and shrinks when somebody who has
+//! rewritten all objects says so.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::object::{child_mut, list_at, map_of};
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::table::{self, Column, NAME};
+use crate::validation::text;
+use crate::{GroupResource, defaults};
+
+/// `customresourcedefinitions.apiextensions.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("apiextensions.k8s.io", "customresourcedefinitions");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let mut definition = Definition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        unconditional_update: false,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "CustomResourceDefinition", CustomResourceDefinition)
+    };
+    definition.names.categories = vec!["api-extensions".into()];
+    definition.short(&["crd", "crds"])
+}
+
+struct CustomResourceDefinition;
+
+impl Rules for CustomResourceDefinition {
+    fn set_defaults(&self, object: &mut Value) {
+        let spec = child_mut(map_of(object), "spec");
+        if spec.get("preserveUnknownFields").is_some_and(|it| *it == false) {
+            spec.remove("preserveUnknownFields");
+        }
+        let names = child_mut(spec, "names");
+        let kind = names.get("kind").and_then(Value::as_str).unwrap_or_default().to_owned();
+        if !kind.is_empty() {
+            defaults::text(names, "singular", &kind.to_lowercase());
+            defaults::text(names, "listKind", &format!("{kind}List"));
+        }
+        for version in defaults::each(spec, "versions") {
+            defaults::absent(version, "served", false);
+            defaults::absent(version, "storage", false);
+        }
+        defaults::absent(spec, "conversion", json!({"strategy": "None"}));
+        if let Some(Value::Object(service)) =
+            object.pointer_mut("/spec/conversion/webhook/clientConfig/service")
+        {
+            defaults::absent(service, "port", 443);
+        }
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        let status = json!({"acceptedNames": {"kind": "", "plural": ""}});
+        map_of(object).insert("status".to_owned(), status);
+        note_stored_version(object);
+    }
+
+    fn prepare_update(&self, new: &mut Value, _: &Value) {
+        note_stored_version(new);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, Column::new("date", "Created At", "When the definition was made.")]
+    }
+
+    fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
+        let created = table::text(object, &["metadata", "creationTimestamp"], table::UNKNOWN);
+        vec![table::name(object), created]
+    }
+}
+
+fn note_stored_version(object: &mut Value) {
+    let mut versions = list_at(object, &["spec", "versions"]).iter();
+    let Some(version) = versions.find(|version| version["storage"] == true) else { return };
+    let name = Value::from(text(version, "name"));
+    let mut stored = list_at(object, &["status", "storedVersions"]).to_vec();
+    if !stored.contains(&name) {
+        stored.push(name);
+        child_mut(map_of(object), "status").insert("storedVersions".to_owned(), stored.into());
+    }
+}

@@ -1,0 +1,170 @@
+//! Decoding the objects of custom kinds: read as any JSON, then pruned.
+//!
+//! Values stay as they are sent, wrong ones too, which validation names. Only metadata is read by the field tree, as that of all kinds.
+
+use std::fmt;
+
+use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+
+use super::context::{Context, Step};
+use super::{DecodeError, Decoded, FieldValidation, Seed};
+use crate::schema::compile::METADATA;
+use crate::schema::structural::{HEAD, Node, settle_numbers};
+use crate::schema::tree::Tree;
+use crate::validation::Path;
+
+pub(super) fn decode(
+    node: &Node,
+    bytes: &[u8],
+    validation: FieldValidation,
+) -> Result<Decoded, DecodeError> {
+    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+    let mut context = Context::new(Tree::built_in());
+    let object = Any { path: &Path::Root, context: &mut context }
+        .deserialize(&mut deserializer)
+        .and_then(|object| deserializer.end().map(|()| object))
+        .map_err(|error| DecodeError::Syntax(error.to_string()))?;
+    finish(node, object, context, validation)
+}
+
+pub(super) fn check(
+    node: &Node,
+    object: Value,
+    validation: FieldValidation,
+) -> Result<Decoded, DecodeError> {
+    finish(node, object, Context::new(Tree::built_in()), validation)
+}
+
+/// Drops what the schema does not know, and tells nobody. The value's own metadata is left alone.
+pub(crate) fn prune(node: &Node, value: &mut Value) {
+    cut(node, value, &Path::Root, false, &mut Context::new(Tree::built_in()));
+}
+
+fn finish(
+    node: &Node,
+    mut object: Value,
+    mut context: Context<'_>,
+    validation: FieldValidation,
+) -> Result<Decoded, DecodeError> {
+    let Value::Object(map) = &mut object else {
+        return Err(DecodeError::Type("the body is not an object".to_owned()));
+    };
+    metadata(map, &Path::Root, &mut context);
+    cut(node, &mut object, &Path::Root, false, &mut context);
+    context.finish(Some(object), validation)
+}
+
+/// `kept`: whether this is an item of a list that keeps what is unknown.
+fn cut(node: &Node, value: &mut Value, path: &Path<'_>, kept: bool, context: &mut Context<'_>) {
+    let kept = kept || node.preserves;
+    match value {
+        Value::Object(map) => {
+            if node.is_resource && !matches!(path, Path::Root) {
+                metadata(map, path, context);
+            }
+            map.retain(|name, value| match node.field(name) {
+                _ if node.is_resource && HEAD.contains(&name.as_str()) => !value.is_null(),
+                Some(node) if value.is_null() => node.nullable || node.default.is_some(),
+                Some(node) => {
+                    cut(node, value, &path.child(name), false, context);
+                    true
+                }
+                None if kept => {
+                    settle_numbers(value);
+                    true
+                }
+                None => {
+                    context.complain_of("unknown", &path.child(name));
+                    false
+                }
+            });
+        }
+        Value::Array(items) => {
+            let nothing = Node::default();
+            let node = node.items.as_deref().unwrap_or(&nothing);
+            for (index, item) in items.iter_mut().enumerate() {
+                cut(node, item, &path.index(index), kept, context);
+            }
+        }
+        _ => settle_numbers(value),
+    }
+}
+
+fn metadata(object: &mut Map<String, Value>, path: &Path<'_>, context: &mut Context<'_>) {
+    let Some((name, given)) = object.remove_entry("metadata") else { return };
+    context.path.push(Step::Key(path.child("metadata").to_string()));
+    let read = Seed { shape: Tree::built_in().root(METADATA), context }.deserialize(given);
+    context.path.pop();
+    object.extend(read.ok().flatten().map(|metadata| (name, metadata)));
+}
+
+/// Any JSON, of which fields that come twice are told.
+struct Any<'a, 't> {
+    path: &'a Path<'a>,
+    context: &'a mut Context<'t>,
+}
+
+impl<'de> DeserializeSeed<'de> for Any<'_, '_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Any<'_, '_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        let mut list = Vec::new();
+        loop {
+            let path = self.path.index(list.len());
+            match items.next_element_seed(Any { path: &path, context: &mut *self.context })? {
+                Some(item) => list.push(item),
+                None => return Ok(Value::Array(list)),
+            }
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        let mut object = Map::new();
+        while let Some(name) = map.next_key::<String>()? {
+            let path = self.path.child(&name);
+            if object.contains_key(&name) {
+                self.context.complain_of("duplicate", &path);
+            }
+            let value = map.next_value_seed(Any { path: &path, context: &mut *self.context })?;
+            object.insert(name, value);
+        }
+        Ok(Value::Object(object))
+    }
+}

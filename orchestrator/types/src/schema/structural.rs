@@ -1,0 +1,141 @@
+//! What the schema of a custom kind says of its objects, without the prose (KEP-2335, "Structural schemas").
+//!
+//! An object is pruned when it is decoded, then it gets its defaults, then it is validated. Whether a schema is structural is checked
+//! with its definition; here anything is taken, and what makes no sense says nothing.
+
+mod defaults;
+
+use serde_json::{Map, Value};
+
+use super::weight;
+use crate::validation::{Path, entries};
+
+pub(crate) const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
+pub(crate) const EMBEDDED: &str = "x-kubernetes-embedded-resource";
+pub(crate) const INT_OR_STRING: &str = "x-kubernetes-int-or-string";
+pub(crate) const MAP_TYPE: &str = "x-kubernetes-map-type";
+pub(crate) const RULES: &str = "x-kubernetes-validations";
+/// What every object of the API has, whatever its schema says.
+pub(crate) const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
+
+/// The most that an object weighs with its defaults: a body may have this structure and these texts.
+const WEIGHT_MAX_BYTES: usize = weight::BYTES_MAX + (4 << 20);
+
+/// What is said of one value.
+#[derive(Debug, Default)]
+pub(crate) struct Node {
+    pub(super) nullable: bool,
+    /// Whether fields that it does not name are kept.
+    pub(super) preserves: bool,
+    /// Whether it is an object of the API, with [`HEAD`].
+    pub(super) is_resource: bool,
+    /// Whether anything below it has a default.
+    has_defaults: bool,
+    pub(super) default: Option<Box<Value>>,
+    /// By name.
+    properties: Box<[(Box<str>, Node)]>,
+    /// Which of them have a default.
+    defaulted: Box<[usize]>,
+    /// `additionalProperties`
+    pub(super) others: Option<Box<Node>>,
+    pub(super) items: Option<Box<Node>>,
+}
+
+impl Node {
+    /// Of whole objects.
+    pub(crate) fn root(schema: &Value) -> Self {
+        Self { is_resource: true, ..Self::of(schema) }
+    }
+
+    /// Of any value.
+    pub(crate) fn of(schema: &Value) -> Self {
+        let properties = schema["properties"].as_object().into_iter().flatten();
+        let mut properties: Box<[(Box<str>, Self)]> =
+            properties.map(|(name, schema)| (name.as_str().into(), Self::of(schema))).collect();
+        properties.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let others = match &schema["additionalProperties"] {
+            Value::Null => None,
+            Value::Bool(_) => Some(Box::new(Self { nullable: true, ..Self::default() })),
+            schema => Some(Box::new(Self::of(schema))),
+        };
+        let items = schema.get("items").map(|schema| Box::new(Self::of(schema)));
+        let below = properties.iter().map(|(_, node)| node);
+        let mut below = below.chain(others.as_deref()).chain(items.as_deref());
+        let has_defaults = below.any(|node| node.has_defaults || node.default.is_some());
+        Self {
+            nullable: schema["nullable"] == true,
+            preserves: schema[PRESERVE] == true,
+            is_resource: schema[EMBEDDED] == true,
+            has_defaults,
+            default: schema.get("default").filter(|it| !it.is_null()).map(plain).map(Box::new),
+            defaulted: (0..properties.len())
+                .filter(|at| properties[*at].1.default.is_some())
+                .collect(),
+            properties,
+            others,
+            items,
+        }
+    }
+
+    /// What is said of a field by its name.
+    pub(crate) fn property(&self, name: &str) -> Option<&Self> {
+        let at = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok()?;
+        Some(&self.properties[at].1)
+    }
+
+    /// The same, or what is said of all others.
+    pub(super) fn field(&self, name: &str) -> Option<&Self> {
+        self.property(name).or(self.others.as_deref())
+    }
+}
+
+/// A number as Go writes it: without a fraction, if it has none.
+pub(super) fn number(number: f64) -> Value {
+    let is_whole = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
+    if is_whole { (number as i64).into() } else { number.into() }
+}
+
+/// Writes all numbers in a value so. Then values that mean the same are equal.
+pub(super) fn settle_numbers(value: &mut Value) {
+    match value {
+        Value::Number(given) if given.is_f64() => *value = number(given.as_f64().unwrap_or(0.0)),
+        Value::Array(items) => items.iter_mut().for_each(settle_numbers),
+        Value::Object(map) => map.values_mut().for_each(settle_numbers),
+        _ => {}
+    }
+}
+
+fn plain(value: &Value) -> Value {
+    let mut value = value.clone();
+    settle_numbers(&mut value);
+    value
+}
+
+/// Gives a schema and all in it that describe a value of their own, each with its path.
+pub(crate) fn walk(schema: &Value, path: &Path<'_>, take: &mut dyn FnMut(&Value, &Path<'_>)) {
+    take(schema, path);
+    let properties = path.child("properties");
+    for (name, schema) in entries(schema, "properties") {
+        walk(schema, &properties.key(name), take);
+    }
+    for word in ["items", "additionalProperties"] {
+        if schema[word].is_object() {
+            walk(&schema[word], &path.child(word), take);
+        }
+    }
+}
+
+/// The same to change them, from the outside in.
+pub(crate) fn walk_mut(schema: &mut Value, change: &mut dyn FnMut(&mut Map<String, Value>)) {
+    let Value::Object(schema) = schema else { return };
+    change(schema);
+    for (word, below) in schema {
+        match (word.as_str(), below) {
+            ("properties", Value::Object(properties)) => {
+                properties.values_mut().for_each(|schema| walk_mut(schema, change));
+            }
+            ("items" | "additionalProperties", schema) => walk_mut(schema, change),
+            _ => {}
+        }
+    }
+}
