@@ -192,7 +192,7 @@ impl Server {
             Err(status) => return reply::status(&status),
         };
         let (parts, incoming) = request.into_parts();
-        let resources = self.pipeline.resources();
+        let (resources, route) = self.route(&user, parts.uri.path()).await;
         let context = Context {
             user: &user,
             method: &parts.method,
@@ -205,7 +205,6 @@ impl Server {
         if let Some(open) = self.open_path.as_ref().filter(|open| open.path == context.path) {
             return answer_open(open, &context);
         }
-        let route = Route::parse(&resources, context.path);
         let answer = match &route {
             Route::Resource(path) if path.streams() => {
                 let request = Request::from_parts(parts.clone(), incoming);
@@ -237,7 +236,29 @@ impl Server {
                 answer.map(|reply| compress::fit(reply, &parts.headers, memory))
             }
         };
-        answer.unwrap_or_else(|status| reply::refusal(&status, negotiate::encoding(&parts.headers)))
+        let refusal = |status| reply::refusal(&status, negotiate::encoding(&parts.headers));
+        let mut reply = answer.unwrap_or_else(refusal);
+        reply::warn(&mut reply, route.warnings());
+        reply
+    }
+
+    /// What a path is about. A kind that is not known here may have been defined a moment ago, by way of another server.
+    async fn route(&self, user: &User, path: &str) -> (Arc<Resources>, Route) {
+        let by_now = || {
+            let resources = self.pipeline.resources();
+            let route = Route::parse(&resources, path);
+            (resources, route)
+        };
+        match by_now() {
+            (_, Route::Nowhere | Route::NoResource)
+                if path.starts_with("/apis/") && !user.is_anonymous() =>
+            {
+                // Without an answer, what is known has to do.
+                let _ = self.pipeline.view_or_last().await;
+                by_now()
+            }
+            found => found,
+        }
     }
 
     /// What is not a resource.

@@ -33,9 +33,9 @@ pub mod share;
 pub mod status;
 pub mod streams;
 pub mod tokens;
+mod versions;
 
 pub use auth::User;
 pub use pipeline::{Pipeline, Target};
 pub use podium_types::Resource;
-pub use registry::Registry;
 pub use status::Status;

@@ -19,6 +19,7 @@ mod charge;
 mod cluster_ips;
 mod continuation;
 mod create;
+mod custom;
 pub(crate) mod decode;
 mod delete;
 mod evict;
@@ -298,13 +299,6 @@ impl Pipeline {
         &self.outside
     }
 
-    /// The same with the resources of another.
-    #[must_use]
-    pub fn with_registry(mut self, registry: Registry) -> Self {
-        self.registry = registry;
-        self
-    }
-
     /// The same over another store.
     #[must_use]
     pub fn with_store(mut self, store: Arc<dyn StoreHandle>) -> Self {
@@ -323,16 +317,10 @@ impl Pipeline {
         }
     }
 
-    /// What is served, and where that is changed.
-    #[must_use]
-    pub fn registry(&self) -> &Registry {
-        &self.registry
-    }
-
     /// What is served now.
     #[must_use]
     pub fn resources(&self) -> Arc<Resources> {
-        self.registry.now()
+        self.registry.of(&*self.store)
     }
 
     /// An object by its key, in the form in which it is stored.
@@ -341,7 +329,8 @@ impl Pipeline {
     /// 404 if its resource is not served.
     pub fn target<'a>(&self, key: &'a ObjectKey) -> Result<Target<'a>, Status> {
         let collection = self.collection(&key.resource, &key.namespace)?;
-        Ok(Target { name: &key.name, ..collection })
+        let resource = self.version_of(key).unwrap_or(collection.resource);
+        Ok(Target { name: &key.name, ..Target::collection(resource, &key.namespace) })
     }
 
     /// All objects that are stored under these names, in one namespace or (empty) everywhere.

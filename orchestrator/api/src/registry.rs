@@ -1,17 +1,31 @@
-//! What the API serves: the built-in kinds, and whatever was added while it runs.
+//! What the API serves: the built-in kinds, and those that the definitions in the store add.
 //!
-//! A request takes a snapshot when it begins ([`Registry::now`]) and is answered by it to its end, however the registry
-//! changes meanwhile. Nothing here or above knows a kind by name: a custom kind is an entry like any other.
+//! A request takes a snapshot when it begins ([`Registry::of`]) and is answered by it to its end, however the registry changes meanwhile.
+//! Nobody follows the store for it: whoever asks finds the definitions that the store has then, and only those that are new are read.
+//! Nothing here or above knows a kind by name: a custom kind is an entry like any other.
 
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+mod custom;
 
-use podium_types::resource::Definition;
-use podium_types::{GroupResource, Resource, kinds};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+
+use podium_store::{Record, Revision, StoreHandle};
+use podium_types::custom::priority;
+use podium_types::kinds::resources::CUSTOM_RESOURCE_DEFINITIONS;
+use podium_types::{GroupResource, ObjectKey, Resource, kinds};
+
+pub use custom::CustomKind;
+
+static DEFINITIONS: LazyLock<String> =
+    LazyLock::new(|| ObjectKey::prefix(&CUSTOM_RESOURCE_DEFINITIONS, Some("")));
 
 /// What is served, in the order of discovery.
 #[derive(Debug, Default)]
 pub struct Resources {
     all: Vec<Arc<Resource>>,
+    /// By the keys of their definitions.
+    custom: BTreeMap<Arc<str>, Arc<CustomKind>>,
     /// See [`Resources::documents`].
     documents: OnceLock<Vec<Document>>,
 }
@@ -31,16 +45,41 @@ impl Resources {
     /// The kinds that every cluster has.
     #[must_use]
     pub fn built_in() -> Self {
-        Self { all: kinds::served().to_vec(), documents: OnceLock::new() }
+        Self { all: kinds::served().to_vec(), ..Self::default() }
     }
 
-    /// These and one kind more, which takes the place of one of the same names.
+    /// What is served by these definitions; what is known of them here is not read again.
+    fn defined_by<'a>(&self, definitions: impl Iterator<Item = &'a Arc<Record>>) -> Self {
+        let read = |record: &Arc<Record>| match self.custom.get(&record.key) {
+            Some(known) if Arc::ptr_eq(&known.record, record) => Arc::clone(known),
+            known => Arc::new(CustomKind::read(record, known.map(AsRef::as_ref))),
+        };
+        let custom: BTreeMap<_, _> =
+            definitions.map(|it| (Arc::clone(&it.key), read(it))).collect();
+        let mut served: Vec<&Arc<Resource>> =
+            custom.values().flat_map(|kind| kind.served()).collect();
+        served.sort_by_key(|&it| (&it.kind.group, Reverse(priority(&it.kind.version))));
+        let all = kinds::served().iter().chain(served).cloned().collect();
+        Self { all, custom, documents: OnceLock::new() }
+    }
+
+    /// The custom kind whose objects are stored under these names.
     #[must_use]
-    pub fn with(&self, definition: Definition) -> Self {
-        let names = &definition.names.resource;
-        let others = self.all.iter().filter(|resource| resource.stored_as() != names).cloned();
-        let all = others.chain(Resource::all_of(&Arc::new(definition.clone()))).collect();
-        Self { all, documents: OnceLock::new() }
+    pub fn custom(&self, names: &GroupResource) -> Option<&Arc<CustomKind>> {
+        // The groups of custom kinds are domains.
+        let may_be = !self.custom.is_empty() && names.group.contains('.');
+        may_be.then(|| self.custom.get(&*definition_key(names))).flatten()
+    }
+
+    /// All that are defined, also those that are not served.
+    pub fn custom_kinds(&self) -> impl Iterator<Item = &Arc<CustomKind>> {
+        self.custom.values()
+    }
+
+    /// Every kind once, in the version in which its objects are stored.
+    pub fn all_stored(&self) -> impl Iterator<Item = &Arc<Resource>> {
+        let built_in = kinds::served().iter().filter(|resource| resource.is_stored_form());
+        built_in.chain(self.custom_kinds().filter_map(|kind| kind.stored()))
     }
 
     /// All of them.
@@ -57,7 +96,7 @@ impl Resources {
     /// The resource under whose names objects are stored, in the version in which they are.
     #[must_use]
     pub fn stored(&self, names: &GroupResource) -> Option<&Arc<Resource>> {
-        self.all.iter().find(|resource| resource.is_stored_form() && resource.names == *names)
+        kinds::stored(names).or_else(|| self.custom(names)?.stored())
     }
 
     /// Every group-version; the core group first.
@@ -88,27 +127,37 @@ impl Resources {
     }
 }
 
-/// The present [`Resources`]. Clones are the same registry.
+/// Where the definition of a custom kind is stored.
+pub(crate) fn definition_key(names: &GroupResource) -> String {
+    format!("{}{names}", *DEFINITIONS)
+}
+
+/// The [`Resources`] that were last asked for, and at which revision. Clones are the same registry.
 #[derive(Debug, Clone)]
-pub struct Registry(Arc<RwLock<Arc<Resources>>>);
+pub struct Registry(Arc<Mutex<(Arc<Resources>, Revision)>>);
 
 impl Default for Registry {
     fn default() -> Self {
-        Self(Arc::new(RwLock::new(Arc::new(Resources::built_in()))))
+        Self(Arc::new(Mutex::new((Arc::new(Resources::built_in()), Revision(0)))))
     }
 }
 
 impl Registry {
-    /// What is served now.
+    /// What is served by all that a store has applied.
     #[must_use]
-    pub fn now(&self) -> Arc<Resources> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Serves something else from now on.
-    pub fn replace(&self, change: impl FnOnce(&Resources) -> Resources) {
-        let mut present = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        *present = Arc::new(change(&present));
+    pub fn of(&self, store: &dyn StoreHandle) -> Arc<Resources> {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Under the lock, or who comes later could bring an older view.
+        let view = store.local();
+        let (resources, revision) = &mut *known;
+        if *revision != view.revision() {
+            let records = resources.custom.values().map(|kind| Arc::as_ptr(&kind.record));
+            if !view.range(&DEFINITIONS).map(Arc::as_ptr).eq(records) {
+                *resources = Arc::new(resources.defined_by(view.range(&DEFINITIONS)));
+            }
+            *revision = view.revision();
+        }
+        Arc::clone(resources)
     }
 }
 

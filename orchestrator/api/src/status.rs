@@ -183,6 +183,13 @@ impl Status {
         Self::new(405, "MethodNotAllowed", message).about(resource, "")
     }
 
+    /// The definition of a custom kind is being deleted.
+    #[must_use]
+    pub fn kind_ends(resource: &GroupResource) -> Self {
+        let message = "create not allowed while custom resource definition is terminating";
+        Self::new(405, "MethodNotAllowed", message).about(resource, "")
+    }
+
     /// The path does not know the method.
     #[must_use]
     pub fn method_not_allowed_on_path() -> Self {

@@ -34,6 +34,8 @@ mod access;
 mod apply;
 #[path = "server/clients.rs"]
 mod clients;
+#[path = "server/conversion.rs"]
+mod conversion;
 #[path = "server/custom.rs"]
 mod custom;
 #[path = "server/deleted.rs"]

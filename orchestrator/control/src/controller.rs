@@ -11,6 +11,7 @@ use crate::certificate_collector::CertificateCollector;
 use crate::cluster_upgrade::UpgradeController;
 use crate::collector::Collector;
 use crate::cron_job::CronJobController;
+use crate::custom_kinds::CustomKinds;
 use crate::daemon_set::{DaemonSetController, NodeStartup};
 use crate::deployment::{DeploymentController, Fallback};
 use crate::disruption::DisruptionController;
@@ -123,6 +124,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(UpgradeController { leader: settings.leader.clone() }),
         Box::new(RoleAggregation),
         Box::new(NamespaceController { root_ca_pem: settings.root_ca_pem.clone() }),
+        Box::new(CustomKinds),
         Box::new(Collector),
         Box::new(PodCollector { finished: settings.terminated_pods }),
         Box::new(EventCollector { ttl: settings.event_ttl }),

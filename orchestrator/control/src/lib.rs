@@ -26,6 +26,7 @@ pub mod cluster_upgrade;
 pub mod collector;
 pub mod controller;
 pub mod cron_job;
+pub mod custom_kinds;
 pub mod daemon_set;
 pub mod deployment;
 pub mod disruption;

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use podium_types::custom::standing::Outline;
 use podium_types::k8s::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
 };
@@ -97,6 +98,8 @@ pub enum View {
     ClusterRole(Arc<ClusterRole>),
     Machine(Arc<Machine>),
     ClusterUpgrade(Arc<ClusterUpgrade>),
+    /// A CustomResourceDefinition.
+    Outline(Arc<Outline>),
     /// A Secret or any other ConfigMap.
     Values(Arc<Values>),
     /// Any other kind, and objects that do not have the shape of their kind.
@@ -159,6 +162,14 @@ macro_rules! typed {
             }
         })*
     };
+}
+
+impl Typed for Outline {
+    const RESOURCE: GroupResource = resources::CUSTOM_RESOURCE_DEFINITIONS;
+    const KIND: &'static str = "CustomResourceDefinition";
+    fn of(view: &View) -> Option<&Arc<Self>> {
+        if let View::Outline(outline) = view { Some(outline) } else { None }
+    }
 }
 
 macro_rules! whole {
@@ -271,6 +282,8 @@ impl Object {
             }
         } else if key.resource == ReplicationController::RESOURCE {
             Some(ReplicationController::decode(json))
+        } else if key.resource == Outline::RESOURCE {
+            Some(read(json).map(|outline| View::Outline(Arc::new(outline))))
         } else if key.resource == resources::SECRETS
             || (key.resource == ConfigMap::RESOURCE && key.name != ROOT_CA)
         {

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Node;
+use podium_types::{GroupResource, ObjectKey};
 
 use crate::autoscaler::Advice;
 use crate::health::Judgement;
@@ -215,6 +215,14 @@ impl World {
     pub fn all<T: Typed + 'static>(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Arc<T>)> {
         let objects = self.objects.of(&T::RESOURCE);
         objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
+    }
+
+    /// All objects of any resource, by namespace and name.
+    pub fn of<'a>(
+        &'a self,
+        resource: &GroupResource,
+    ) -> impl Iterator<Item = &'a Object> + use<'a> {
+        self.objects.of(resource)
     }
 
     /// Objects of one kind in a namespace, by name.

@@ -6,6 +6,7 @@ mod control {
     mod collection;
     mod company;
     mod cron_jobs;
+    mod custom_kinds;
     mod daemon_sets;
     mod disruption;
     mod endpoints;

@@ -5,6 +5,7 @@
 
 mod rules;
 mod scale;
+pub mod standing;
 
 use std::sync::Arc;
 

@@ -167,6 +167,8 @@ pub enum Deletion {
     Grace,
     /// A namespace is emptied first, and says so in its phase.
     Namespace,
+    /// A CustomResourceDefinition gets a finalizer, which keeps it until its objects have gone.
+    Definition,
 }
 
 /// What somebody wants to know by an object that is not stored. Most are made, and answered in their status.
@@ -441,7 +443,7 @@ impl Resource {
     /// Whether this is the form in which its objects are stored.
     #[must_use]
     pub fn is_stored_form(&self) -> bool {
-        self.form == 0
+        self.form == 0 && self.definition.custom.as_ref().is_none_or(|version| version.stored)
     }
 
     /// How to get from the stored form to this one, if they differ.

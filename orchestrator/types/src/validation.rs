@@ -100,6 +100,23 @@ pub fn update_part(definition: &Definition, part: &str, new: &Value, old: &Value
     report.into_causes()
 }
 
+/// What speaks against the labels and annotations of an object that was not decoded.
+#[must_use]
+pub fn marks(object: &Value) -> Vec<Cause> {
+    let (mut report, path) = (Report::default(), Path::Root.child("metadata"));
+    let said = &object["metadata"];
+    for field in ["labels", "annotations"] {
+        let is_texts =
+            said[field].as_object().is_some_and(|map| map.values().all(Value::is_string));
+        if !is_texts && !said[field].is_null() {
+            report.forbidden(&path.child(field), "must be a map of strings");
+        }
+    }
+    metadata::labels(&mut report, &path.child("labels"), &said["labels"]);
+    metadata::annotations(&mut report, &path.child("annotations"), said);
+    report.into_causes()
+}
+
 /// The message of a Status: `Pod "x" is invalid: spec.containers: Required value`.
 #[must_use]
 pub fn invalid_message(kind: &Kind, name: &str, causes: &[Cause]) -> String {

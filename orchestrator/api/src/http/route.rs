@@ -120,6 +120,12 @@ impl ResourcePath {
 }
 
 impl Route {
+    /// What those are told who use a version that is deprecated.
+    pub(super) fn warnings(&self) -> &[String] {
+        let Self::Resource(path) = self else { return &[] };
+        path.resource.definition.custom.as_ref().map_or(&[], |version| version.warning.as_slice())
+    }
+
     pub(super) fn parse(resources: &Resources, path: &str) -> Self {
         let parts: Vec<String> = path
             .split('/')

@@ -117,10 +117,11 @@ impl Watching {
             // Events first: a bookmark must not overtake one.
             tokio::select! {
                 biased;
-                event = self.watcher.next() => return Some(match event {
-                    Ok(event) => self.line(&event),
-                    Err(status) => self.error(&status),
-                }),
+                event = self.watcher.next() => return match event {
+                    Ok(event) => Some(self.line(&event)),
+                    Err(_) if self.watcher.is_over() => self.last(),
+                    Err(status) => Some(self.error(&status)),
+                },
                 () = closed(&mut self.closing) => {
                     self.state = State::Ended;
                     return None;

@@ -151,7 +151,7 @@ impl Pipeline {
         let limits = object::at(spec, &["hard"]);
         let hard = amounts(limits);
         let mut used: Amounts = hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
-        for resource in self.resources().all().filter(|it| it.namespaced() && it.is_stored_form()) {
+        for resource in self.resources().all_stored().filter(|it| it.namespaced()) {
             if quota::concerns(&hard, &resource.names) {
                 let prefix = ObjectKey::prefix(&resource.names, Some(object::namespace(quota)));
                 for object in view.range(&prefix).map(|record| parse(record)) {

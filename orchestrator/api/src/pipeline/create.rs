@@ -6,7 +6,7 @@ use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kind::resources;
 use podium_types::resource::{Action, Verb};
 use podium_types::schema::Decoded;
-use podium_types::{ObjectKey, Resource, canonical, object, strategy, validation};
+use podium_types::{ObjectKey, Resource, object, strategy, validation};
 use serde_json::{Value, json};
 
 use super::read::check_verb;
@@ -215,6 +215,7 @@ impl Pipeline {
         };
         self.mutate(review, &mut object).await?;
         self.stamp(resource, &mut object);
+        self.establish(target, &mut object);
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
         let causes = validation::create(&resource.definition, &object);
         if !causes.is_empty() {
@@ -233,6 +234,7 @@ impl Pipeline {
         if view.get(&key).is_some() || keys.any(|key| write.value(key).is_some()) {
             return Err(Status::already_exists(&resource.names, object::name(&object)));
         }
+        let encoded = self.encode(user, target, (view, &object), write).await?;
         self.charge(target, view, (None, Some(&object)), write).await?;
 
         let quota = self.config.store_bytes;
@@ -241,7 +243,7 @@ impl Pipeline {
         if let Some(namespace) = namespace {
             write.rest_on(namespace);
         }
-        write.put(key.clone(), canonical::encode(&object));
+        write.put(key.clone(), encoded);
         let created = (None, Some(&object));
         self.settle_claims(resource.stored_as(), &key, created, view, write);
         Ok(object)

@@ -14,8 +14,9 @@ use std::sync::Arc;
 
 use jiff::SignedDuration;
 use podium_store::{Outcome, Record};
+use podium_types::custom::standing;
 use podium_types::resource::{Deletion, Verb};
-use podium_types::{Propagation, Resource, canonical, namespace, object, time};
+use podium_types::{Propagation, Resource, namespace, object, time};
 use serde_json::{Value, json};
 
 use super::evict::Disrupt;
@@ -149,7 +150,7 @@ impl Pipeline {
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&resource.names, target.name));
             };
-            let mut stored = parse(&record);
+            let mut stored = parse(&*self.current(resource, &record).await?);
             self.check_preconditions(target, options, &stored, &record)?;
             let review = Review {
                 user,
@@ -183,7 +184,8 @@ impl Pipeline {
                     true
                 }
                 Step::Mark(object) => {
-                    write.put(record.key.clone(), canonical::encode(&object));
+                    let encoded = self.encode(user, target, (&view, &object), &mut write).await?;
+                    write.put(record.key.clone(), encoded);
                     stored = object;
                     false
                 }
@@ -298,6 +300,11 @@ fn plan(
     let orphans = resource.definition.deletion == Deletion::Orphaning
         && object::finalizers(stored).all(|finalizer| finalizer != FOREGROUND);
     settle_finalizers(&mut object, options.propagation.or(orphans.then_some(Propagation::Orphan)));
+    if resource.definition.deletion == Deletion::Definition
+        && object::deletion_timestamp(stored).is_none()
+    {
+        object::add_finalizer(&mut object, standing::FINALIZER);
+    }
     let waits = waits(resource, &object);
     let grace = grace_seconds(resource, &object, options);
     match object::deletion_timestamp(stored) {

@@ -15,6 +15,7 @@ use super::continuation::Continuation;
 use super::{ListOptions, Match, Pipeline, ReadOptions, Served, Target, scale, served};
 use crate::auth::User;
 use crate::status::Status;
+use crate::versions::is_current;
 
 /// Some or all objects of a resource.
 #[derive(Debug, Clone)]
@@ -51,12 +52,27 @@ impl Selection {
         Ok(Self { resource: Arc::clone(resource), labels, fields })
     }
 
+    /// Of what.
+    pub(super) fn resource(&self) -> &Arc<Resource> {
+        &self.resource
+    }
+
     /// Whether every object is meant.
     pub(super) fn is_everything(&self) -> bool {
         self.labels.is_everything() && self.fields.is_empty()
     }
 
+    /// Whether a record is meant that holds its object as it is served.
     pub(super) fn matches(&self, record: &Arc<Record>) -> bool {
+        self.looks_at(record, true)
+    }
+
+    /// Whether any record is meant, as far as that can be said before it is converted.
+    pub(super) fn may_match(&self, record: &Arc<Record>) -> bool {
+        self.looks_at(record, is_current(&self.resource, record))
+    }
+
+    fn looks_at(&self, record: &Arc<Record>, fields: bool) -> bool {
         if self.is_everything() {
             return true;
         }
@@ -66,7 +82,7 @@ impl Selection {
             return false;
         }
         let object = Served::record(Arc::clone(&self.resource), record.clone()).value();
-        self.labels.matches(&object) && self.fields.matches(&object)
+        self.labels.matches(&object) && (!fields || self.fields.matches(&object))
     }
 
     /// The keys among which the objects are.
@@ -104,6 +120,7 @@ impl Pipeline {
         let Some(record) = view.get(&target.key()) else {
             return Err(Status::not_found(&target.resource.names, target.name));
         };
+        let record = &self.current(&target.resource, record).await?;
         match target.action() {
             None | Some(Action::Part) => {
                 let served = Served::record(Arc::clone(&target.resource), record.clone());
@@ -168,9 +185,16 @@ impl Pipeline {
         let continuation = continuation.map(Continuation::parse).transpose()?;
         let view = self.view_of_list(options, continuation.as_ref()).await?;
         let after = continuation.map(|continuation| format!("{prefix}{}", continuation.after));
-        let mut page = page(&view, &selection, &prefix, after.as_deref(), options.limit);
-        page.items = page.items.into_iter().map(|it| self.renewed(&target.resource, it)).collect();
-        Ok(page)
+        let Page { mut records, continue_token, remaining } =
+            page(&view, &selection, &prefix, after.as_deref(), options.limit);
+        let resource = &target.resource;
+        if !records.iter().all(|record| is_current(resource, record)) {
+            self.converter(resource)?.records(&mut records).await?;
+            records.retain(|record| selection.matches(record));
+        }
+        let serve = |record| self.renewed(resource, Served::record(Arc::clone(resource), record));
+        let items = records.into_iter().map(serve).collect();
+        Ok(Listing { items, revision: view.revision().0, continue_token, remaining })
     }
 
     async fn view_of_list(
@@ -245,39 +269,36 @@ pub(super) fn check_verb(target: &Target<'_>, verb: Verb) -> Result<(), Status> 
     if has { Ok(()) } else { Err(Status::method_not_allowed(&target.names(), verb.as_str())) }
 }
 
+/// The records of a [`Listing`].
+struct Page {
+    records: Vec<Arc<Record>>,
+    continue_token: Option<String>,
+    remaining: Option<u64>,
+}
+
 fn page(
     view: &View,
     selection: &Selection,
     prefix: &str,
     after: Option<&str>,
     limit: Option<usize>,
-) -> Listing {
-    let revision = view.revision().0;
-    let serve =
-        |record: &Arc<Record>| Served::record(Arc::clone(&selection.resource), record.clone());
+) -> Page {
+    let mut page = Page { records: Vec::new(), continue_token: None, remaining: None };
     if let Some(only) = selection.only(prefix) {
-        let record = view.get(&only).filter(|record| selection.matches(record));
-        let items = record.map(serve).into_iter().collect();
-        return Listing { items, revision, continue_token: None, remaining: None };
+        page.records.extend(view.get(&only).filter(|record| selection.may_match(record)).cloned());
+        return page;
     }
     let limit = limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let mut items = Vec::new();
-    let mut records = view.range_after(prefix, after.unwrap_or_default());
-    let mut last: Option<&Arc<Record>> = None;
-    while let Some(record) = records.next() {
-        if !selection.matches(record) {
-            continue;
-        }
-        if items.len() == limit {
-            let after = last.map_or("", |last| &last.key[prefix.len()..]).to_owned();
-            let token = Continuation { revision: Some(revision), after }.print();
-            let remaining = selection.is_everything().then(|| 1 + records.count() as u64);
-            return Listing { items, revision, continue_token: Some(token), remaining };
-        }
-        items.push(serve(record));
-        last = Some(record);
+    let mut meant =
+        view.range_after(prefix, after.unwrap_or_default()).filter(|it| selection.may_match(it));
+    page.records.extend(meant.by_ref().take(limit).cloned());
+    if let (Some(last), Some(_)) = (page.records.last(), meant.next()) {
+        let after = last.key[prefix.len()..].to_owned();
+        page.continue_token =
+            Some(Continuation { revision: Some(view.revision().0), after }.print());
+        page.remaining = selection.is_everything().then(|| 1 + meant.count() as u64);
     }
-    Listing { items, revision, continue_token: None, remaining: None }
+    page
 }
 
 /// The revision of a page is forgotten: says so, with a token for those who would rather go on than begin again.

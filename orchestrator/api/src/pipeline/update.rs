@@ -5,7 +5,7 @@ use std::sync::Arc;
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kinds::resources;
 use podium_types::resource::{Action, Verb};
-use podium_types::{Kind, canonical, object, schema, strategy, validation};
+use podium_types::{Kind, object, schema, strategy, validation};
 use serde_json::Value;
 
 use super::create::{other_name, settle_namespace};
@@ -16,7 +16,7 @@ use super::served::parse;
 use super::write::Write;
 use super::{
     FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation,
-    charge, decode, delete, managed, scale,
+    charge, custom, decode, delete, managed, scale,
 };
 use crate::admission::{Operation as Doing, Review, Warnings};
 use crate::auth::User;
@@ -97,7 +97,7 @@ impl Pipeline {
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&target.resource.names, target.name));
             };
-            let mut stored = parse(&record);
+            let mut stored = parse(&*self.current(&target.resource, &record).await?);
             object::set_resource_version(&mut stored, Some(record.mod_revision.0));
             let present = present(target, &stored);
             let mut wanted = wanted(&stored, &present)?;
@@ -124,12 +124,13 @@ impl Pipeline {
                 }
                 written
             };
-            let encoded = canonical::encode(&draft);
+            let mut write = Write::default();
+            let encoded = self.encode(user, target, (&view, &draft), &mut write).await?;
             if encoded.as_slice() == &record.value[..] {
                 return Ok(answer(self, draft, record.mod_revision.0));
             }
             let growth = Growth::By(managed::growth(&encoded, &record.value, &draft, &stored));
-            let mut write = self.write(target, (&draft, encoded), (&stored, &record), &view);
+            self.write(target, (&draft, encoded), (&stored, &record), &view, &mut write);
             let (quota, stored_as) = (self.config.store_bytes, target.resource.stored_as());
             write.end_at(room::limit(quota, user, stored_as, growth));
             let stays = !delete::is_finished(&target.resource, &draft);
@@ -227,6 +228,8 @@ impl Pipeline {
             warnings: &warnings,
         };
         self.mutate(review, &mut object).await?;
+        self.establish(target, &mut object);
+        custom::check_end(target, view, &object)?;
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
         let causes = match part {
             Some(part) => validation::update_part(&resource.definition, part, &object, stored),
@@ -248,29 +251,22 @@ impl Pipeline {
         (draft, encoded): (&Value, Vec<u8>),
         (stored, record): (&Value, &Arc<Record>),
         view: &View,
-    ) -> Write {
+        write: &mut Write,
+    ) {
         let stored_as = target.resource.stored_as();
         let key = record.key.clone();
-        let mut write = Write::default();
         if self.config.bugs.has(Bug::UpdateIgnoresResourceVersion) {
             write.guard(Guard::Exists(key.clone()));
         } else {
             write.rest_on(record);
         }
         let stays = !delete::is_finished(&target.resource, draft);
-        self.settle_claims(
-            stored_as,
-            &key,
-            (Some(stored), stays.then_some(draft)),
-            view,
-            &mut write,
-        );
+        self.settle_claims(stored_as, &key, (Some(stored), stays.then_some(draft)), view, write);
         if stays {
             write.put(key, encoded);
         } else {
             write.delete(key);
         }
-        write
     }
 }
 

@@ -1,6 +1,9 @@
 //! watch: what there is, then what happens, without a gap.
 
+mod custom;
+
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
 use podium_store::{EventKind, Record, Revision, StoreError, Watch, WatchError};
@@ -12,6 +15,8 @@ use super::read::{Selection, check_verb};
 use super::{Pipeline, Served, Target, WatchOptions};
 use crate::auth::User;
 use crate::status::Status;
+
+use custom::Following;
 
 /// The annotation of the bookmark behind the initial events.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
@@ -52,17 +57,29 @@ pub struct WatchEvent {
 }
 
 /// The events of one watch, in order. Dropping it ends the watch.
-#[derive(Debug)]
 pub struct Watcher {
-    resource: Arc<Resource>,
+    changes: Changes,
+    /// Of custom objects.
+    following: Option<Box<Following>>,
+    is_over: bool,
+}
+
+/// What there is, and then what the store tells, as far as it may be meant.
+struct Changes {
     selection: Selection,
     initial: VecDeque<Arc<Record>>,
     /// The revision of the initial events, if a bookmark is still to say that they were all.
     announce: Option<Revision>,
     start: Revision,
-    /// What it was too late for.
-    refused: Option<Status>,
-    watch: Option<Watch>,
+    /// Or what it was too late for.
+    watch: Result<Watch, Status>,
+}
+
+/// An object before and after a revision, where it is in the selection.
+struct Change {
+    before: Option<Arc<Record>>,
+    after: Option<Arc<Record>>,
+    revision: Revision,
 }
 
 impl Pipeline {
@@ -81,37 +98,27 @@ impl Pipeline {
         self.authorize_fields(user, "watch", target, &options.field_selector).await?;
         check_verb(target, Verb::Watch)?;
         options.check()?;
-        let resource = Arc::clone(&target.resource);
         let selection =
-            Selection::parse(&resource, &options.label_selector, &options.field_selector)?;
+            Selection::parse(&target.resource, &options.label_selector, &options.field_selector)?;
         let prefix = selection.prefix(target.namespace);
-        let initially = options.send_initial_events
-            || options.resource_version.is_none_or(|version| version == 0);
-        let mut watcher = Watcher {
-            resource,
-            selection,
-            initial: VecDeque::new(),
-            announce: None,
-            start: Revision(options.resource_version.unwrap_or_default()),
-            refused: None,
-            watch: None,
-        };
-        if initially {
+        let (mut initial, mut announce) = (VecDeque::new(), None);
+        let mut start = Revision(options.resource_version.unwrap_or_default());
+        if options.send_initial_events || start == Revision(0) {
             let view = self.view_for(options.resource_version, None).await?;
-            let matching = |record: &&Arc<Record>| watcher.selection.matches(record);
-            watcher.initial = view.range(&prefix).filter(matching).cloned().collect();
-            watcher.start = view.revision();
-            let announced = options.send_initial_events && options.allow_bookmarks;
-            watcher.announce = announced.then(|| view.revision());
+            initial = view.range(&prefix).filter(|it| selection.may_match(it)).cloned().collect();
+            start = view.revision();
+            announce = (options.send_initial_events && options.allow_bookmarks).then_some(start);
         }
-        match self.store.watch(&prefix, watcher.start) {
-            Ok(watch) => watcher.watch = Some(watch),
-            Err(StoreError::TooOld { oldest }) => {
-                watcher.refused = Some(Status::too_old(watcher.start.0, oldest.0));
-            }
+        let watch = match self.store.watch(&prefix, start) {
+            Ok(watch) => Ok(watch),
+            Err(StoreError::TooOld { oldest }) => Err(Status::too_old(start.0, oldest.0)),
             Err(error) => return Err(Status::from_store(&error)),
-        }
-        Ok(watcher)
+        };
+        let custom = target.resource.definition.custom.as_ref();
+        let following =
+            custom.map(|_| Following::begin(self, &selection).map(Box::new)).transpose()?;
+        let changes = Changes { selection, initial, announce, start, watch };
+        Ok(Watcher { changes, following, is_over: false })
     }
 }
 
@@ -119,59 +126,45 @@ impl Watcher {
     /// The next event. Safe to cancel: an event that was not returned comes again.
     ///
     /// # Errors
-    /// 410 when this watcher fell behind the history, 503 when the store stops. Nothing comes afterwards.
+    /// 410 when this watcher fell behind the history, or [is over](Self::is_over); 503 when the store stops. Nothing comes afterwards.
     pub async fn next(&mut self) -> Result<WatchEvent, Status> {
-        if let Some(record) = self.initial.pop_front() {
-            let object = Served::record(Arc::clone(&self.resource), record);
-            return Ok(WatchEvent { kind: WatchKind::Added, object });
+        while !self.is_over {
+            if let Some(following) = &mut self.following
+                && let Some(event) = following.due().await?
+            {
+                return Ok(event);
+            }
+            if let Some(revision) =
+                self.changes.announce.take_if(|_| self.changes.initial.is_empty())
+            {
+                return Ok(self.bookmark_at(revision, true));
+            }
+            if let Some(following) = &mut self.following {
+                self.is_over = !following.take(&mut self.changes).await?;
+            } else if let Some(event) =
+                self.changes.next().await?.event(self.changes.selection.resource())
+            {
+                return Ok(event);
+            }
         }
-        if let Some(revision) = self.announce.take() {
-            return Ok(self.bookmark_at(revision, true));
-        }
-        if let Some(status) = &self.refused {
-            return Err(status.clone());
-        }
-        let Some(watch) = &mut self.watch else {
-            return Err(Status::service_unavailable("the watch has ended"));
-        };
-        loop {
-            let event = match watch.next().await {
-                Ok(event) => event,
-                Err(WatchError::TooOld) => {
-                    let progress = watch.progress();
-                    return Err(Status::too_old(self.start.0, progress.0));
-                }
-                Err(WatchError::Closed) => {
-                    return Err(Status::service_unavailable("the store is shutting down"));
-                }
-            };
-            let seen = |record: &Option<Arc<Record>>| {
-                record.clone().filter(|record| self.selection.matches(record))
-            };
-            let (before, after) = (seen(&event.previous), seen(&event.record));
-            debug_assert!(
-                event.kind == EventKind::Put || after.is_none(),
-                "a deletion leaves nothing"
-            );
-            let (kind, record) = match (before, after) {
-                (None, None) => continue,
-                (None, Some(after)) => (WatchKind::Added, after),
-                (Some(_), Some(after)) => (WatchKind::Modified, after),
-                (Some(before), None) => (WatchKind::Deleted, before),
-            };
-            let object = Served::at(Arc::clone(&self.resource), record, event.revision);
-            return Ok(WatchEvent { kind, object });
-        }
+        Err(Status::expired("the definition of the kind has changed"))
+    }
+
+    /// Whether it has ended because its kind is defined otherwise now. Nothing was lost, and another can go on from here.
+    #[must_use]
+    pub fn is_over(&self) -> bool {
+        self.is_over
     }
 
     /// How far the watch has come, for those who start another one here; nothing while initial events are still to be sent.
     #[must_use]
     pub fn bookmark(&self) -> Option<WatchEvent> {
-        if !self.initial.is_empty() || self.announce.is_some() {
+        let Changes { initial, announce, start, watch, .. } = &self.changes;
+        let is_behind = self.following.as_ref().is_some_and(|it| it.is_behind());
+        if is_behind || !initial.is_empty() || announce.is_some() {
             return None;
         }
-        let progress = self.watch.as_ref()?.progress();
-        Some(self.bookmark_at(progress.max(self.start), false))
+        Some(self.bookmark_at(watch.as_ref().ok()?.progress().max(*start), false))
     }
 
     fn bookmark_at(&self, revision: Revision, initial_events_end: bool) -> WatchEvent {
@@ -180,12 +173,65 @@ impl Watcher {
         if initial_events_end {
             metadata["annotations"] = json!({INITIAL_EVENTS_END: "true"});
         }
+        let resource = self.changes.selection.resource();
         let object = json!({
-            "kind": self.resource.kind.name, "apiVersion": self.resource.kind.api_version(), "metadata": metadata,
+            "kind": resource.kind.name, "apiVersion": resource.kind.api_version(), "metadata": metadata,
         });
-        WatchEvent {
-            kind: WatchKind::Bookmark,
-            object: Served::made(Arc::clone(&self.resource), object),
+        WatchEvent { kind: WatchKind::Bookmark, object: Served::made(Arc::clone(resource), object) }
+    }
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a watch of {:?}", self.changes.selection)
+    }
+}
+
+impl Changes {
+    /// Whether a bookmark has to come before the next.
+    fn must_announce(&self) -> bool {
+        self.initial.is_empty() && self.announce.is_some()
+    }
+
+    /// Safe to cancel.
+    async fn next(&mut self) -> Result<Change, Status> {
+        if let Some(record) = self.initial.pop_front() {
+            return Ok(Change { before: None, revision: record.mod_revision, after: Some(record) });
         }
+        let watch = self.watch.as_mut().map_err(|refused| refused.clone())?;
+        loop {
+            let event = match watch.next().await {
+                Ok(event) => event,
+                Err(WatchError::TooOld) => {
+                    return Err(Status::too_old(self.start.0, watch.progress().0));
+                }
+                Err(WatchError::Closed) => {
+                    return Err(Status::service_unavailable("the store is shutting down"));
+                }
+            };
+            let seen = |record: &Option<Arc<Record>>| {
+                record.clone().filter(|record| self.selection.may_match(record))
+            };
+            let (before, after) = (seen(&event.previous), seen(&event.record));
+            debug_assert!(
+                event.kind == EventKind::Put || after.is_none(),
+                "a deletion leaves nothing"
+            );
+            if before.is_some() || after.is_some() {
+                return Ok(Change { before, after, revision: event.revision });
+            }
+        }
+    }
+}
+
+impl Change {
+    fn event(self, resource: &Arc<Resource>) -> Option<WatchEvent> {
+        let (kind, record) = match (self.before, self.after) {
+            (None, None) => return None,
+            (None, Some(after)) => (WatchKind::Added, after),
+            (Some(_), Some(after)) => (WatchKind::Modified, after),
+            (Some(before), None) => (WatchKind::Deleted, before),
+        };
+        Some(WatchEvent { kind, object: Served::at(Arc::clone(resource), record, self.revision) })
     }
 }

@@ -1,33 +1,70 @@
-//! A kind that is entered while the server runs is served like any other.
-
-use podium_types::GroupResource;
-use podium_types::kind::Kind;
-use podium_types::resource::{Definition, Plain, Subresource};
-use podium_types::schema::Schema;
+//! Kinds that are defined while the server runs are served like any other.
 
 use super::*;
 
-const GADGETS: &str = "/apis/example.org/v1beta1/namespaces/default/gadgets";
+pub(super) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(super) const GADGET: &str =
+    "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/gadgets.example.org";
+pub(super) const GADGETS: &str = "/apis/example.org/v1beta1/namespaces/default/gadgets";
+const AGGREGATED: (&str, &str) =
+    ("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList");
 
-pub(super) fn gadget() -> Definition {
+/// An entry of `spec.versions` whose objects have these fields in their spec.
+pub(super) fn version(name: &str, stored: bool, fields: &Value) -> Value {
     let schema = json!({"type": "object", "properties": {
-        "spec": {"type": "object", "properties": {"size": {"type": "integer"}}},
+        "spec": {"type": "object", "properties": fields},
         "status": {"type": "object", "properties": {"ready": {"type": "boolean"}}},
     }});
-    let schema = Schema::custom("org.example.v1beta1.Gadget".to_owned(), schema);
-    let kind = Kind::new("example.org", "v1beta1", "Gadget", schema);
-    let resource = GroupResource::new("example.org", "gadgets");
-    Definition {
-        subresources: vec![Subresource::status()],
-        ..Definition::of(resource, kind, Plain).short(&["gd"])
-    }
+    json!({
+        "name": name, "served": true, "storage": stored, "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema},
+    })
+}
+
+/// The definition of [`GADGETS`].
+pub(super) fn gadget() -> Value {
+    json!({
+        "metadata": {"name": "gadgets.example.org"},
+        "spec": {
+            "group": "example.org", "scope": "Namespaced", "names": {"plural": "gadgets", "kind": "Gadget", "shortNames": ["gd"]},
+            "versions": [version("v1beta1", true, &json!({"size": {"type": "integer"}}))],
+        },
+    })
+}
+
+/// What is there.
+pub(super) async fn read(server: &Running, path: &str) -> Value {
+    let (code, _, text) = server.get(path, &[]).await;
+    assert_eq!(code, 200, "{path}: {text}");
+    parsed(&text)
+}
+
+/// What a merge patch makes of it.
+pub(super) async fn merge(server: &Running, path: &str, patch: Value) -> Value {
+    let headers = [("content-type", "application/merge-patch+json")];
+    let (code, _, text) = server.call("PATCH", path, &headers, &patch.to_string()).await;
+    assert_eq!(code, 200, "{path}: {text}");
+    parsed(&text)
+}
+
+pub(super) async fn watch(server: &Running, path: &str, query: &str) -> Lines {
+    Lines::of(server.admin(request("GET", &format!("{path}?watch=1&{query}"), &[], "")).await)
+}
+
+/// What has happened, and to whom.
+pub(super) async fn told(lines: &mut Lines) -> String {
+    let event = lines.next().await.expect("an event");
+    format!("{} {}", event["type"].as_str().expect("a type"), object::name(&event["object"]))
+}
+
+pub(super) fn names(list: &Value) -> Vec<&str> {
+    object::list_at(list, &["items"]).iter().map(object::name).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kind_is_entered_while_the_server_runs() {
+async fn a_kind_is_served_from_the_answer_to_its_definition_on() {
     let server = server().await;
     assert_eq!(server.get(GADGETS, &[]).await.0, 404);
-    server.registry.replace(|present| present.with(gadget()));
+    server.create(DEFINITIONS, &gadget()).await;
 
     let (_, _, found) = server.get("/apis/example.org/v1beta1", &[]).await;
     let found = parsed(&found)["resources"][0].clone();
@@ -59,5 +96,127 @@ async fn a_kind_is_entered_while_the_server_runs() {
     );
     let (_, _, table) = server.get(GADGETS, &[TABLE]).await;
     assert_eq!(parsed(&table)["rows"][0]["cells"][0], "g");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn definitions_are_made_listed_changed_deleted_and_watched() {
+    let server = server().await;
+    let mut lines = watch(&server, DEFINITIONS, "labelSelector=!batch").await;
+    server.create(DEFINITIONS, &gadget()).await;
+    for number in 0..10 {
+        let mut other = gadget();
+        other["metadata"] =
+            json!({"name": format!("gadgets.g{number}.example.org"), "labels": {"batch": "b"}});
+        other["spec"]["group"] = json!(format!("g{number}.example.org"));
+        server.create(DEFINITIONS, &other).await;
+    }
+    let batch = format!("{DEFINITIONS}?labelSelector=batch");
+    assert_eq!(names(&read(&server, &batch).await).len(), 10);
+    assert_eq!(server.call("DELETE", &batch, &[], "").await.0, 200);
+    let all = read(&server, DEFINITIONS).await;
+    let living = object::list_at(&all, &["items"])
+        .iter()
+        .filter(|it| object::deletion_timestamp(it).is_none());
+    assert_eq!(living.map(object::name).collect::<Vec<_>>(), ["gadgets.example.org"]);
+
+    let status = format!("{GADGET}/status");
+    let mut present = read(&server, &status).await;
+    let conditions = present["status"]["conditions"].as_array_mut().expect("conditions");
+    conditions.push(json!({"type": "Ours", "status": "True", "message": "updated"}));
+    assert_eq!(server.call("PUT", &status, &[], &present.to_string()).await.0, 200);
+    let patch =
+        r#"[{"op": "replace", "path": "/status/conditions/2/message", "value": "patched"}]"#;
+    let headers = [("content-type", "application/json-patch+json")];
+    assert_eq!(server.call("PATCH", &status, &headers, patch).await.0, 200);
+    assert_eq!(read(&server, &status).await["status"]["conditions"][2]["message"], "patched");
+
+    server.create(GADGETS, &json!({"metadata": {"name": "g"}})).await;
+    let mut gadgets = watch(&server, GADGETS, "").await;
+    assert_eq!(server.call("DELETE", GADGET, &[], "").await.0, 200);
+    assert_eq!(server.call("POST", GADGETS, &[], r#"{"metadata": {"name": "late"}}"#).await.0, 405);
+    // What the leader does.
+    assert_eq!(server.call("DELETE", GADGETS, &[], "").await.0, 200);
+    merge(&server, GADGET, json!({"metadata": {"finalizers": null}})).await;
+    assert_eq!((server.get(GADGET, &[]).await.0, server.get(GADGETS, &[]).await.0), (404, 404));
+    for happened in ["ADDED", "MODIFIED", "MODIFIED", "MODIFIED", "DELETED"] {
+        assert_eq!(told(&mut lines).await, format!("{happened} gadgets.example.org"));
+    }
+    assert_eq!([told(&mut gadgets).await, told(&mut gadgets).await], ["ADDED g", "DELETED g"]);
+    assert_eq!(gadgets.next().await, None, "the watch ends with the kind");
+    drop(lines);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn defaults_are_set_in_what_is_written_and_in_what_was_stored_before() {
+    let server = server().await;
+    server.create(DEFINITIONS, &gadget()).await;
+    let define = async |fields: Value| {
+        merge(&server, GADGET, json!({"spec": {"versions": [version("v1beta1", true, &fields)]}}))
+            .await
+    };
+    let spec = async |name: &str| read(&server, &format!("{GADGETS}/{name}")).await["spec"].take();
+    server.create(GADGETS, &json!({"metadata": {"name": "old"}, "spec": {"size": 1}})).await;
+    let mut lines = watch(&server, GADGETS, "").await;
+    assert_eq!(told(&mut lines).await, "ADDED old");
+
+    define(json!({"a": {"type": "string", "default": "A"}})).await;
+    assert_eq!(spec("old").await, json!({"a": "A"}));
+    assert_eq!(lines.next().await, None, "a watch ends with its schema");
+    server.create(GADGETS, &json!({"metadata": {"name": "new"}, "spec": {}})).await;
+    define(json!({"a": {"type": "string"}, "b": {"type": "string", "default": "B"}})).await;
+    assert_eq!(spec("new").await, json!({"a": "A", "b": "B"}));
+    assert_eq!(read(&server, GADGETS).await["items"][1]["spec"], json!({"b": "B"}));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn discovery_has_all_kinds_in_both_forms_and_the_best_version_first() {
+    let server = server().await;
+    let mut definition = gadget();
+    let mut versions =
+        ["v1alpha1", "v1", "v2", "v1beta1"].map(|name| version(name, name == "v2", &json!({})));
+    (versions[0]["deprecated"], versions[2]["served"]) = (json!(true), json!(false));
+    definition["spec"]["versions"] = json!(versions);
+    server.create(DEFINITIONS, &definition).await;
+    let group = read(&server, "/apis/example.org").await;
+    let versions: Vec<_> =
+        object::list_at(&group, &["versions"]).iter().map(|it| &it["version"]).collect();
+    assert_eq!(versions, ["v1", "v1beta1", "v1alpha1"]);
+    assert_eq!(group["preferredVersion"]["version"], "v1");
+    let old = server.get("/apis/example.org/v1alpha1/gadgets", &[]).await.1;
+    assert!(
+        old["warning"].to_str().is_ok_and(|it| it.contains("use example.org/v1 Gadget")),
+        "{old:?}"
+    );
+    assert_eq!(server.get("/apis/example.org/v2/gadgets", &[]).await.0, 404);
+
+    let (_, headers, aggregated) = server.get("/apis", &[AGGREGATED]).await;
+    assert_eq!(headers["content-type"], AGGREGATED.1);
+    let (aggregated, groups) = (parsed(&aggregated), read(&server, "/apis").await);
+    assert_eq!(names(&aggregated).len(), object::list_at(&groups, &["groups"]).len());
+    let mut found = Vec::new();
+    for group in object::list_at(&aggregated, &["items"]) {
+        for version in object::list_at(group, &["versions"]) {
+            let name =
+                format!("{}/{}", object::name(group), version["version"].as_str().expect("a name"));
+            let list = read(&server, &format!("/apis/{name}")).await;
+            assert_eq!(list["groupVersion"], name);
+            for resource in object::list_at(version, &["resources"]) {
+                let resource = resource["resource"].as_str().expect("a name");
+                assert!(
+                    object::list_at(&list, &["resources"]).iter().any(|it| it["name"] == resource)
+                );
+                found.push(format!("{name}/{resource}"));
+            }
+        }
+    }
+    let built_in = podium_types::kinds::served().iter().filter(|it| !it.kind.group.is_empty());
+    let wanted = built_in.map(|it| format!("{}/{}", it.kind.api_version(), it.names.resource));
+    let named = ["example.org/v1/gadgets", "apiextensions.k8s.io/v1/customresourcedefinitions"];
+    for resource in wanted.chain(named.map(str::to_owned)) {
+        assert!(found.contains(&resource), "{resource}");
+    }
     server.stop().await;
 }

@@ -6,7 +6,7 @@ use hyper_util::rt::TokioIo;
 use podium_store::{Operation, Transaction, TransactionId};
 use podium_types::{GroupResource, ObjectKey, canonical};
 
-use super::custom::gadget;
+use super::custom::{DEFINITIONS, gadget};
 use super::*;
 
 /// What nobody may see who may not see the object.
@@ -197,7 +197,7 @@ fn namespaces() -> GroupResource {
 
 async fn prepared() -> Running {
     let server = server().await;
-    server.registry.replace(|present| present.with(gadget()));
+    server.create(DEFINITIONS, &gadget()).await;
     for name in ["mine", "theirs"] {
         let note = json!({"note": if name == "theirs" { SECRET } else { "" }});
         let namespace = json!({"metadata": {"name": name, "annotations": note}});

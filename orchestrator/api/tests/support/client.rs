@@ -10,7 +10,6 @@ use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use podium_api::http::{Limits, OpenPath, Server, serve};
 use podium_api::pipeline::Config;
-use podium_api::registry::Registry;
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::PodStreams;
 use podium_api::{Pipeline, bootstrap, tokens};
@@ -37,7 +36,6 @@ pub const THREAD: &str = "/thread";
 pub struct Running {
     pub pki: Pki,
     pub address: SocketAddr,
-    pub registry: Registry,
     pub server: Arc<Server>,
     pub pipeline: Pipeline,
     stop: Option<oneshot::Sender<()>>,
@@ -82,7 +80,6 @@ impl Running {
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = oneshot::channel();
         let pipeline = change(pipeline);
-        let registry = pipeline.registry().clone();
         let thread = OpenPath {
             path: THREAD,
             parameter: "",
@@ -93,7 +90,7 @@ impl Running {
             tokio::spawn(serve(listener, acceptor, server.clone(), pki.admin_key(), async {
                 let _ = stopped.await;
             }));
-        Self { pki, address, registry, server, pipeline, stop: Some(stop), served, _folder: folder }
+        Self { pki, address, server, pipeline, stop: Some(stop), served, _folder: folder }
     }
 
     /// Stops the server and waits until it has closed.

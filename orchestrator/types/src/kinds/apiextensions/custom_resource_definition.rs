@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{Definition, Deletion, Rules, Scope, Subresource};
 use crate::table::{self, Column, NAME};
 use crate::validation::text;
 use crate::{GroupResource, defaults};
@@ -20,6 +20,7 @@ pub(in crate::kinds) fn definition() -> Definition {
     let mut definition = Definition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
+        deletion: Deletion::Definition,
         unconditional_update: false,
         counts_generations: true,
         ..Definition::new(RESOURCE, "CustomResourceDefinition", CustomResourceDefinition)
