@@ -24,6 +24,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("podium-forming", &["podium-store", "podium-types"]),
     ("podium-control", &["podium-pod", "podium-types"]),
     ("podium-api", &["podium-limits", "podium-store", "podium-types"]),
+    ("podium-cel", &["podium-api", "podium-types"]),
     ("podium-lead", &["podium-api", "podium-control", "podium-store", "podium-types"]),
     ("podium-peer", &["podium-forming", "podium-limits", "podium-store"]),
     (
@@ -41,6 +42,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "podium-agent",
             "podium-api",
+            "podium-cel",
             "podium-control",
             "podium-dataplane",
             "podium-dns",
@@ -82,6 +84,7 @@ const MAY_USE_TOKIO: &[&str] = &[
     "podium",
     "podium-agent",
     "podium-api",
+    "podium-cel",
     "podium-dataplane",
     "podium-dns",
     "podium-images",

@@ -124,6 +124,10 @@ async fn open_store(folder: PathBuf) -> Arc<dyn StoreHandle> {
 
 #[tokio::main]
 async fn main() {
+    if std::env::args().nth(1).as_deref() == Some(podium_cel::ROLE) {
+        let _ = podium_cel::serve();
+        return;
+    }
     tracing_subscriber::fmt()
         .with_env_filter("warn,podium_api=debug")
         .with_writer(std::io::stderr)
@@ -138,7 +142,11 @@ async fn main() {
         Arc::new(SystemClock::default()),
         Arc::new(SystemIds),
         Config::default(),
-    );
+    )
+    .with_expressions(Arc::new(podium_cel::Pool::new(
+        &[podium_cel::ROLE],
+        podium_cel::Limits::default(),
+    )));
     bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], port).await.expect("first objects");
     // Refused if it has begun before.
     let keys = tokens::beginning(TransactionId(SystemIds.random())).expect("keys");

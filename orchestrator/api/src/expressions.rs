@@ -10,7 +10,8 @@ use serde_json::{Map, Value};
 
 /// What understands CEL.
 pub trait Expressions: Send + Sync {
-    /// Says of each expression why it cannot be run with variables of these names, if it cannot.
+    /// Says of each expression why it cannot be run with variables of these names, if it cannot. A name may also be one of
+    /// the `variables.NAME`, or that of objects which may be made: `Object`, `JSONPatch`.
     fn check<'a>(
         &'a self,
         expressions: &'a [String],
@@ -23,13 +24,29 @@ pub trait Expressions: Send + Sync {
         evaluation: &'a Evaluation,
     ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>>;
 
+    /// The same for expressions that may ask `authorizer`.
+    fn evaluate_with<'a>(
+        &'a self,
+        evaluation: &'a Evaluation,
+        _: &'a dyn Access,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+        self.evaluate(evaluation)
+    }
+
     /// What the `x-kubernetes-validations` of a schema have against an object, in the place of `old` if there is one.
+    /// The schema is read once for as long as it is the same `Arc`.
     fn judge<'a>(
         &'a self,
         schema: &'a Arc<Value>,
         object: &'a Value,
         old: Option<&'a Value>,
     ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>>;
+}
+
+/// What `authorizer` is in an expression.
+pub trait Access: Send + Sync {
+    /// The status of a SubjectAccessReview with this spec. One that names no user is about who makes the request.
+    fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value>;
 }
 
 /// Expressions, and all that they can see.

@@ -16,6 +16,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
+#[path = "support/cel.rs"]
+#[allow(unreachable_pub, reason = "shared with other tests")]
+mod cel;
 #[path = "support/client.rs"]
 #[allow(unreachable_pub, reason = "shared with others")]
 mod client;

@@ -18,7 +18,8 @@
 //!  netboot ── the image for blank machines, and the cluster's secrets for those that are approved
 //! ```
 //!
-//! As `node maintenance` it is none of this yet, and waits for a config or for the key of STATE ([`maintenance`]).
+//! As `node maintenance` it is none of this yet, and waits for a config or for the key of STATE ([`maintenance`]). As `node cel`
+//! it is a child of the node that runs users' expressions ([`podium_cel`]).
 //!
 //! Crash-only: this process may be killed at any instruction. What it needs again is in the store, in STATE, in the shims
 //! and in the kernel; PID 1 starts it anew.
@@ -98,6 +99,9 @@ const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
 static KERNEL_LOG: Voice = Voice::new("node");
 
 fn main() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some(podium_cel::ROLE) {
+        return podium_cel::serve();
+    }
     start_log();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)

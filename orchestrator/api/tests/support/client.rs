@@ -68,7 +68,8 @@ impl Running {
         store.initialise(vec![Member { id: me, public_key: Vec::new() }]).await.expect("new");
         let store: Arc<dyn StoreHandle> = Arc::new(store);
         let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
-        let pipeline = Pipeline::new(store, clock, ids, Config::default());
+        let pipeline = Pipeline::new(store, clock, ids, Config::default())
+            .with_expressions(Arc::new(crate::cel::pool(podium_cel::Limits::default())));
         bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], 6443).await.expect("first objects");
 
         let keys = tokens::beginning(TransactionId(1)).expect("keys");

@@ -15,6 +15,9 @@ use podium_store::EphemeralStore;
 use podium_types::{GroupResource, Now, ObjectKey};
 use serde_json::Value;
 
+#[path = "cel.rs"]
+pub mod cel;
+
 /// Stands still until somebody moves it.
 #[derive(Default)]
 pub struct TestClock {
@@ -70,7 +73,8 @@ impl World {
         let store = EphemeralStore::default();
         let clock = Arc::new(TestClock::default());
         let ids = Arc::new(TestIds(AtomicU64::new(7)));
-        let pipeline = Pipeline::new(Arc::new(store.clone()), clock.clone(), ids, config);
+        let pipeline = Pipeline::new(Arc::new(store.clone()), clock.clone(), ids, config)
+            .with_expressions(Arc::new(cel::pool(podium_cel::Limits::default())));
         let server = [10, 0, 2, 15].into();
         bootstrap::ensure(&pipeline, &[server], 6443).await.expect("first objects");
         Self { store, clock, pipeline, admin: User::admin() }

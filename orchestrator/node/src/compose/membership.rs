@@ -63,7 +63,9 @@ pub(super) async fn voter(
     let store = Arc::clone(&cluster.store);
     let state: Arc<dyn StoreHandle> = store.clone();
     let (clock, ids) = (Arc::clone(clock), Arc::new(SystemIds));
+    let expressions = podium_cel::Pool::new(&[podium_cel::ROLE], podium_cel::Limits::default());
     let pipeline = Pipeline::new(Arc::clone(&state), clock, ids, pipeline_config(config)?)
+        .with_expressions(Arc::new(expressions))
         .with_leaders(cluster.former.clone());
     let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();

@@ -1,0 +1,32 @@
+//! Real CEL for tests. The children are the test's own program, told to run the one test below.
+
+use std::sync::LazyLock;
+
+use podium_api::expressions::{Evaluation, Expressions as _};
+use podium_cel::{Limits, Pool};
+use tokio::runtime::{Handle, Runtime};
+
+/// Among the arguments it is a filter that no test matches.
+const AS_CHILD: &str = "--as-a-child--";
+
+pub fn pool(limits: Limits) -> Pool {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
+    // A test of the pipeline alone has none, and children are waited for in one.
+    if Handle::try_current().is_err() {
+        std::mem::forget(RUNTIME.enter());
+    }
+    let (_, module) = module_path!().split_once("::").expect("a module of a test");
+    let test = format!("{module}::expressions_are_run_by_a_child_of_this_program");
+    Pool::new(&["--exact", "--", &test, AS_CHILD], limits)
+}
+
+#[test]
+fn expressions_are_run_by_a_child_of_this_program() {
+    if std::env::args().any(|argument| argument == AS_CHILD) {
+        let _ = podium_cel::serve();
+        return;
+    }
+    let evaluation = Evaluation { expressions: vec!["6 * 7".to_owned()], ..Evaluation::default() };
+    let values = futures::executor::block_on(pool(Limits::default()).evaluate(&evaluation));
+    assert_eq!(values, Ok(vec![Ok(42.into())]));
+}

@@ -1,0 +1,82 @@
+//! The child: one request after the other, until the parent is gone.
+
+use std::collections::HashMap;
+use std::io::{self, BufReader, Read, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+
+use crate::Limits;
+use crate::confinement::{Fuse, confine};
+use crate::language::{Language, Scope, values};
+use crate::rules::{self, Node};
+use crate::wire::{self, Evaluated, Request};
+
+/// Parser and evaluation recurse. Only what is touched of it is memory.
+const STACK_BYTES: usize = 32 << 20;
+
+/// All that a child does. Its standard input is a socket, on which it also answers.
+#[must_use]
+pub fn serve() -> ExitCode {
+    let _ = nix::sys::prctl::set_name(c"cel");
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(converse);
+    match thread.map(std::thread::JoinHandle::join) {
+        Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::UnexpectedEof => ExitCode::SUCCESS,
+        _ => ExitCode::FAILURE,
+    }
+}
+
+fn converse() -> io::Result<()> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut reader = BufReader::new(&socket);
+    let limits: Limits = serde_json::from_slice(&read_frame(&mut reader)?)?;
+    let mut fuse = Fuse::new()?;
+    confine(limits.memory_bytes)?;
+    let (language, mut schemas) = (Language::new(), HashMap::new());
+    loop {
+        let request = read_frame(&mut reader)?;
+        fuse.grant(limits.processor_time)?;
+        let answer = answer(&language, &mut schemas, serde_json::from_slice(&request)?)?;
+        (&socket).write_all(&answer)?;
+    }
+}
+
+fn read_frame(reader: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut length = [0; 4];
+    reader.read_exact(&mut length)?;
+    let mut frame = vec![0; u32::from_le_bytes(length) as usize];
+    reader.read_exact(&mut frame)?;
+    Ok(frame)
+}
+
+fn answer(
+    language: &Language,
+    schemas: &mut HashMap<usize, Node>,
+    request: Request<'_>,
+) -> io::Result<Vec<u8>> {
+    Ok(match request {
+        Request::Check { expressions, variables } => {
+            let faults = expressions.iter().map(|it| language.check(it, &variables).err());
+            wire::frame(&faults.collect::<Vec<_>>())
+        }
+        Request::Evaluate { bindings, variables, expressions, decisions } => {
+            let mut scope = Scope::new(language, &variables, decisions.as_deref());
+            for (name, value) in bindings.iter() {
+                scope.bind(name, values::from_json(value));
+            }
+            let values = expressions.iter().map(|it| values::to_json(&scope.run(it)?)).collect();
+            wire::frame(&Evaluated { values, questions: scope.into_questions() })
+        }
+        Request::Learn { number, schema, alone } => {
+            if alone {
+                schemas.clear();
+            }
+            schemas.insert(number, Node::of(&schema));
+            wire::frame(&())
+        }
+        Request::Judge { schema, object, old } => {
+            let schema = schemas.get(&schema).ok_or(io::ErrorKind::NotFound)?;
+            wire::frame(&rules::judge(language, schema, &object, old.as_deref()))
+        }
+    })
+}

@@ -1,0 +1,133 @@
+//! `authorizer.group('apps').resource('deployments').check('create').allowed()`.
+//!
+//! A child knows no roles. It writes a question down as the spec of a SubjectAccessReview, and gets the request again with the
+//! review's status.
+
+use std::sync::Arc;
+
+use kube_cel::cel::Value;
+use kube_cel::cel::objects::Opaque;
+use serde_json::{Value as Json, json};
+
+use super::{Outcome, no_overload};
+
+pub(super) const METHODS: [&str; 14] = [
+    "path",
+    "group",
+    "serviceAccount",
+    "resource",
+    "subresource",
+    "namespace",
+    "name",
+    "fieldSelector",
+    "labelSelector",
+    "check",
+    "allowed",
+    "reason",
+    "errored",
+    "error",
+];
+
+/// What is known, and what would have to be.
+pub(super) struct Authorizer<'a> {
+    decisions: &'a [(Json, Json)],
+    pub(super) questions: Vec<Json>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Asking(Json),
+    Decided(Json),
+}
+
+impl Opaque for Step {
+    fn runtime_type_name(&self) -> &'static str {
+        "kubernetes.authorization"
+    }
+}
+
+impl<'a> Authorizer<'a> {
+    pub(super) fn new(decisions: &'a [(Json, Json)]) -> Self {
+        Self { decisions, questions: Vec::new() }
+    }
+
+    /// `authorizer`.
+    pub(super) fn value() -> Value {
+        asking(json!({}))
+    }
+
+    /// `authorizer.requestResource`.
+    pub(super) fn of_request(request: &Json) -> Value {
+        asking(json!({"resourceAttributes": {
+            "group": request["resource"]["group"],
+            "resource": request["resource"]["resource"],
+            "subresource": request["subResource"],
+            "namespace": request["namespace"],
+            "name": request["name"],
+        }}))
+    }
+
+    /// `None` if the method is called on something else.
+    pub(super) fn call(
+        &mut self,
+        name: &str,
+        this: &Value,
+        arguments: &[Value],
+    ) -> Option<Outcome> {
+        let Value::Opaque(opaque) = this else { return None };
+        let text = |status: &Json, field: &str| status[field].as_str().unwrap_or_default().into();
+        Some(match (opaque.downcast_ref::<Step>()?, name) {
+            (Step::Asking(spec), _) => self.ask(spec.clone(), name, arguments),
+            (Step::Decided(status), "allowed") => Ok((status["allowed"] == true).into()),
+            (Step::Decided(status), "errored") => Ok(status["evaluationError"].is_string().into()),
+            (Step::Decided(status), "reason") => Ok(text(status, "reason")),
+            (Step::Decided(status), "error") => Ok(text(status, "evaluationError")),
+            (Step::Decided(_), _) => no_overload(),
+        })
+    }
+
+    fn ask(&mut self, mut spec: Json, name: &str, arguments: &[Value]) -> Outcome {
+        let is_path = spec.get("nonResourceAttributes").is_some();
+        let attributes = if is_path { "nonResourceAttributes" } else { "resourceAttributes" };
+        match (name, arguments) {
+            ("serviceAccount", [Value::String(namespace), Value::String(name)]) => {
+                let groups =
+                    ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
+                let user = format!("system:serviceaccount:{namespace}:{name}");
+                spec = json!({"user": user, "groups": groups});
+            }
+            ("path", [Value::String(path)]) => {
+                spec["nonResourceAttributes"] = json!({"path": path});
+            }
+            (
+                "group" | "resource" | "subresource" | "namespace" | "name",
+                [Value::String(text)],
+            ) => {
+                spec[attributes][name] = json!(text);
+            }
+            ("fieldSelector" | "labelSelector", [Value::String(text)]) => {
+                spec[attributes][name] = json!({"rawSelector": text});
+            }
+            ("check", [Value::String(verb)]) => {
+                spec[attributes]["verb"] = json!(verb);
+                return self.decision(spec);
+            }
+            _ => return no_overload(),
+        }
+        Ok(asking(spec))
+    }
+
+    fn decision(&mut self, spec: Json) -> Outcome {
+        if let Some((_, status)) = self.decisions.iter().find(|(asked, _)| *asked == spec) {
+            return Ok(Value::Opaque(Arc::new(Step::Decided(status.clone()))));
+        }
+        if !self.questions.contains(&spec) {
+            self.questions.push(spec);
+        }
+        Err("the authorizer has not answered".to_owned())
+    }
+}
+
+fn asking(spec: Json) -> Value {
+    Value::Opaque(Arc::new(Step::Asking(spec)))
+}

@@ -1,0 +1,238 @@
+//! The parent: children when they are needed, and none when they are not. Who gets one when is decided in [`turns`].
+
+mod process;
+mod turns;
+
+use std::borrow::Cow;
+use std::ffi::OsString;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures::future::BoxFuture;
+use podium_api::expressions::{Access, Evaluation, Expressions, Stopped};
+use podium_types::object;
+use podium_types::validation::Cause;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::Limits;
+use crate::wire::{self, Evaluated, Objection, Request};
+
+use process::{End, Process};
+use turns::{Party, Turns};
+
+/// So many are parsed in one request: a definition may have a thousand, and each request has its own time.
+const CHECKED_AT_ONCE: usize = 16;
+/// What one evaluation may ask the authorizer. Kubernetes' budget is enough for 28.
+const QUESTIONS_MAX: usize = 32;
+
+/// Runs expressions in children of this program.
+pub struct Pool(Arc<Shared>);
+
+struct Shared {
+    arguments: Vec<OsString>,
+    limits: Limits,
+    turns: Turns,
+    idle: Mutex<Idle>,
+}
+
+#[derive(Default)]
+struct Idle {
+    /// And since when; the last to have worked is the next, so that the others can end.
+    children: Vec<(Process, Instant)>,
+    /// Whether a task waits to end them.
+    is_watched: bool,
+}
+
+impl Pool {
+    /// With these arguments, this very program has to call [`serve`](crate::serve). Nothing is started yet.
+    #[must_use]
+    pub fn new(arguments: &[&str], limits: Limits) -> Self {
+        let arguments = arguments.iter().map(OsString::from).collect();
+        Self(Arc::new(Shared {
+            arguments,
+            limits,
+            turns: Turns::default(),
+            idle: Mutex::default(),
+        }))
+    }
+
+    /// The ids of the children that wait for work.
+    #[must_use]
+    pub fn idle_children(&self) -> Vec<u32> {
+        self.0.idle().children.iter().filter_map(|(child, _)| child.id()).collect()
+    }
+
+    async fn ask<Answer: DeserializeOwned>(
+        &self,
+        party: Party,
+        request: &Request<'_>,
+        schema: Option<&Arc<Value>>,
+    ) -> Result<Answer, End> {
+        let turn = timeout(self.0.limits.patience, self.0.turns.take(party)).await;
+        let turn = turn.map_err(|_| End::Crowded)?;
+        let (shared, request, schema) =
+            (Arc::clone(&self.0), wire::frame(request), schema.cloned());
+        // It goes on if the client leaves: else leaving would be a way to end children, and never to be found out.
+        let exchange = tokio::spawn(async move {
+            let answer = shared.exchange(&request, schema.as_ref()).await;
+            if let Err(end) = &answer
+                && turn.suspect()
+            {
+                tracing::warn!("{end}");
+            }
+            answer
+        });
+        let answer = exchange.await.map_err(|_| End::Crashed)??;
+        serde_json::from_slice(&answer).map_err(|_| End::Crashed)
+    }
+
+    async fn check_some(
+        &self,
+        expressions: &[String],
+        variables: &[&str],
+    ) -> Result<Vec<Option<String>>, End> {
+        let variables = variables.iter().map(|it| (*it).to_owned()).collect();
+        let request = Request::Check { expressions: expressions.into(), variables };
+        self.ask(Party::of(expressions, ""), &request, None).await
+    }
+
+    async fn check_all(
+        &self,
+        expressions: &[String],
+        variables: &[&str],
+    ) -> Result<Vec<Option<String>>, End> {
+        let (mut faults, mut at_once) = (Vec::new(), CHECKED_AT_ONCE);
+        while let Some(some) = expressions[faults.len()..].chunks(at_once).next() {
+            match self.check_some(some, variables).await {
+                Ok(found) if found.len() == some.len() => faults.extend(found),
+                Ok(_) => return Err(End::Crashed),
+                // One of them ends the parser. The first that does is named, and those behind it are not looked at.
+                Err(End::Crashed) if some.len() > 1 => at_once = 1,
+                Err(End::Crashed) => {
+                    faults.push(Some("compilation failed: Syntax error".to_owned()));
+                    faults.resize(expressions.len(), None);
+                }
+                Err(end) => return Err(end),
+            }
+        }
+        Ok(faults)
+    }
+
+    async fn evaluate_all(
+        &self,
+        evaluation: &Evaluation,
+        access: Option<&dyn Access>,
+    ) -> Result<Vec<Result<Value, String>>, Stopped> {
+        let Evaluation { bindings, variables, expressions } = evaluation;
+        let namespace = bindings.get("request").and_then(|it| it["namespace"].as_str());
+        let party = Party::of((variables, expressions), namespace.unwrap_or_default());
+        let mut decisions = Vec::new();
+        loop {
+            let request = Request::Evaluate {
+                bindings: Cow::Borrowed(bindings),
+                variables: variables.into(),
+                expressions: expressions.into(),
+                decisions: access.map(|_| Cow::Borrowed(&decisions[..])),
+            };
+            let Evaluated { values, questions } = self.ask(party, &request, None).await?;
+            if values.len() != expressions.len() {
+                return Err(End::Crashed.into());
+            }
+            let Some(access) = access.filter(|_| !questions.is_empty()) else { return Ok(values) };
+            if decisions.len() + questions.len() > QUESTIONS_MAX {
+                return Err(End::Inquisitive.into());
+            }
+            for question in questions {
+                let decision = access.review(&question).await;
+                decisions.push((question, decision));
+            }
+        }
+    }
+}
+
+impl Shared {
+    fn idle(&self) -> MutexGuard<'_, Idle> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn exchange(
+        self: &Arc<Self>,
+        request: &[u8],
+        schema: Option<&Arc<Value>>,
+    ) -> Result<Vec<u8>, End> {
+        let mut waiting = std::iter::from_fn(|| self.idle().children.pop());
+        let mut child = match waiting.find_map(|(mut it, _)| it.is_alive().then_some(it)) {
+            Some(child) => child,
+            None => Process::start(&self.arguments, self.limits).await?,
+        };
+        let answer = timeout(self.limits.patience, child.ask(request, schema)).await;
+        let answer = answer.map_err(|_| End::Silent)??;
+        if !child.has_grown() {
+            let mut idle = self.idle();
+            idle.children.push((child, Instant::now()));
+            if !std::mem::replace(&mut idle.is_watched, true) {
+                self.end_idle_children();
+            }
+        }
+        Ok(answer)
+    }
+
+    fn end_idle_children(self: &Arc<Self>) {
+        let shared = Arc::downgrade(self);
+        tokio::spawn(async move {
+            while let Some(next) = shared.upgrade().and_then(|shared| shared.sweep()) {
+                sleep_until(next).await;
+            }
+        });
+    }
+
+    /// Ends those whose time is over, and says when the next one's is.
+    fn sweep(&self) -> Option<Instant> {
+        let mut idle = self.idle();
+        idle.children.retain(|(_, since)| since.elapsed() < self.limits.idle);
+        idle.is_watched = !idle.children.is_empty();
+        idle.children.first().map(|(_, since)| *since + self.limits.idle)
+    }
+}
+
+impl Expressions for Pool {
+    fn check<'a>(
+        &'a self,
+        expressions: &'a [String],
+        variables: &'a [&'a str],
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, Stopped>> {
+        Box::pin(async move { Ok(self.check_all(expressions, variables).await?) })
+    }
+
+    fn evaluate<'a>(
+        &'a self,
+        evaluation: &'a Evaluation,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+        Box::pin(self.evaluate_all(evaluation, None))
+    }
+
+    fn evaluate_with<'a>(
+        &'a self,
+        evaluation: &'a Evaluation,
+        access: &'a dyn Access,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+        Box::pin(self.evaluate_all(evaluation, Some(access)))
+    }
+
+    fn judge<'a>(
+        &'a self,
+        schema: &'a Arc<Value>,
+        object: &'a Value,
+        old: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>> {
+        Box::pin(async move {
+            let number = process::number_of(schema);
+            let party = Party::of(number, object::namespace(object));
+            let (object, old) = (Cow::Borrowed(object), old.map(Cow::Borrowed));
+            let request = Request::Judge { schema: number, object, old };
+            let objections: Vec<Objection> = self.ask(party, &request, Some(schema)).await?;
+            Ok(objections.into_iter().map(Cause::from).collect())
+        })
+    }
+}
