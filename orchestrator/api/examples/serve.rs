@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use podium_api::callbacks::Https;
 use podium_api::http::{Server, serve};
 use podium_api::pipeline::Config;
 use podium_api::seams::{Ids as _, SystemClock, SystemIds};
@@ -137,12 +138,15 @@ async fn main() {
     let folder = PathBuf::from(arguments.next().unwrap_or_else(|| ".podium/api".to_owned()));
 
     let store = open_store(folder.join("store")).await;
+    let https = Https::new(Arc::clone(&store));
+    https.reach_pods_by(Arc::new(LocalStreams));
     let pipeline = Pipeline::new(
         store,
         Arc::new(SystemClock::default()),
         Arc::new(SystemIds),
         Config::default(),
     )
+    .with_callbacks(Arc::new(https))
     .with_expressions(Arc::new(podium_cel::Pool::new(
         &[podium_cel::ROLE],
         podium_cel::Limits::default(),

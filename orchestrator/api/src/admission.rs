@@ -1,5 +1,5 @@
 //! What stands between a request and the store, in two lists: stages that may change an object, then stages that may
-//! only refuse it. Both may wait for something (a webhook is one more stage).
+//! only refuse it. Behind each come those that users have [`Configured`]: policies and webhooks. All may wait for something.
 //!
 //! Validation by the rules of a kind comes between the two lists; it belongs to `podium-types`.
 
@@ -7,7 +7,9 @@ mod certificates;
 mod daemons_first;
 mod escalation;
 mod event_times;
+mod exempt;
 mod limit_range;
+pub mod matching;
 mod node_limits;
 mod node_restriction;
 mod pod_certificates;
@@ -16,18 +18,24 @@ mod priority;
 mod runtime_class;
 mod service_account;
 mod trust_bundles;
+mod webhooks;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 use podium_store::View;
 use podium_types::kinds::certificates::pem::OMITTED;
+use podium_types::resource::Action;
 use podium_types::validation::{Cause, CauseReason};
 use podium_types::{GroupResource, Now, Resource, object};
 use serde_json::Value;
 
 use crate::auth::User;
+use crate::pipeline::{DeleteOptions, Pipeline, WriteOptions};
 use crate::status::Status;
+
+pub(crate) use exempt::is_exempt;
+use matching::Rounds;
 
 pub use certificates::CertificateRequests;
 pub use daemons_first::DaemonsFirst;
@@ -42,6 +50,7 @@ pub use priority::Priority;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
 pub use trust_bundles::TrustBundles;
+pub use webhooks::{WebhookConditions, Webhooks};
 
 /// What is being done to the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,10 +61,36 @@ pub enum Operation {
     Update,
     /// It is to go.
     Delete,
+    /// Somebody connects to it: exec, attach, port-forward, proxy. Only [`Configured`] stages hear of it.
+    Connect,
+}
+
+impl Operation {
+    /// As rules spell it.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
+}
+
+/// What a request asks for beside its object.
+#[derive(Debug, Clone, Copy)]
+pub enum Options<'a> {
+    /// Nothing.
+    None,
+    /// Of what is made or changed.
+    Write(&'a WriteOptions),
+    /// Of what is to go.
+    Delete(&'a DeleteOptions),
 }
 
 /// A request, as stages see it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct Review<'a> {
     /// Who asks.
     pub user: &'a User,
@@ -67,6 +102,10 @@ pub struct Review<'a> {
     pub subresource: &'a str,
     /// Where; empty for the cluster scope.
     pub namespace: &'a str,
+    /// On which object; empty for a new one whose name is generated.
+    pub name: &'a str,
+    /// What else is asked for.
+    pub options: Options<'a>,
     /// The object as stored (in its stored form); `None` for one that is new.
     pub old: Option<&'a Value>,
     /// The cluster as this request sees it.
@@ -77,6 +116,8 @@ pub struct Review<'a> {
     pub dry_run: bool,
     /// What the client is to hear beside the answer.
     pub warnings: &'a Warnings,
+    /// Who decides: it knows what is served, what is outside, and who may do what.
+    pub pipeline: &'a Pipeline,
 }
 
 /// Sentences for a client. Those of a request that is refused are not sent.
@@ -100,8 +141,17 @@ impl Review<'_> {
     /// Whether a new object of this resource is made.
     #[must_use]
     pub fn creates(&self, resource: &GroupResource) -> bool {
-        let whole = self.operation == Operation::Create && self.subresource.is_empty();
-        whole && self.resource.stored_as() == resource
+        self.is_creation() && self.resource.stored_as() == resource
+    }
+
+    /// Whether a new object is made.
+    pub(crate) fn is_creation(&self) -> bool {
+        self.operation == Operation::Create && self.subresource.is_empty()
+    }
+
+    /// Whether the client has sent a Scale. Stages are given the whole object all the same.
+    fn is_scale(&self) -> bool {
+        self.resource.subresource(self.subresource).is_some_and(|it| it.action == Action::Scale)
     }
 
     /// The refusal of an object for a field whose value is not worth quoting.
@@ -132,13 +182,37 @@ pub trait Validating: Send + Sync {
     ) -> BoxFuture<'a, Result<(), Status>>;
 }
 
-/// The two lists.
+/// Stages that users configure. They hear of all that a client asks for, also of bindings, evictions and connections, and of nothing
+/// that is exempt. What they are given is for [`matching`], which knows what it is.
+pub trait Configured: Send + Sync {
+    /// Changes the object by [`matching::Seen::put_back`], or refuses it. Called once in each round.
+    fn mutate<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a mut Value,
+        rounds: &'a mut Rounds,
+    ) -> BoxFuture<'a, Result<(), Status>>;
+
+    /// May refuse it.
+    fn validate<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>>;
+
+    /// Whether new objects of a resource may have to wait for something outside.
+    fn may_hold_up(&self, state: &View, resource: &Resource) -> bool;
+}
+
+/// The lists.
 #[derive(Clone)]
 pub struct Admission {
     /// In this order, each sees what the one before made.
     pub mutating: Vec<Arc<dyn Mutating>>,
     /// In this order; the first refusal counts.
     pub validating: Vec<Arc<dyn Validating>>,
+    /// In this order, behind each of the two.
+    pub configured: Vec<Arc<dyn Configured>>,
 }
 
 impl Default for Admission {
@@ -170,8 +244,19 @@ impl Admission {
                 Arc::new(CertificateRequests),
                 Arc::new(TrustBundles),
                 Arc::new(PodCertificates),
+                Arc::new(WebhookConditions),
                 Arc::new(PodSecurity::new(pods)),
             ],
+            configured: vec![Arc::new(Webhooks::default())],
         }
     }
+}
+
+/// For tests of stages that do not ask it anything.
+#[cfg(test)]
+fn idle_pipeline() -> Pipeline {
+    use crate::seams::{SystemClock, SystemIds};
+    let store = Arc::new(podium_store::EphemeralStore::default());
+    let config = crate::pipeline::Config::default();
+    Pipeline::new(store, Arc::new(SystemClock::default()), Arc::new(SystemIds), config)
 }

@@ -28,6 +28,7 @@ const ROLE_ROUNDS: usize = 3;
 /// # Errors
 /// Of the store; then call it again.
 pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Result<(), Status> {
+    let pipeline = &pipeline.unhindered();
     for name in namespace::ALL {
         let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         create(pipeline, &ObjectKey::of_namespace(name), object).await?;

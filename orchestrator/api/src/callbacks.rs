@@ -1,15 +1,30 @@
 //! Calls from the API to servers of others: webhooks of admission and conversion, and whatever else a `clientConfig` names.
 //!
-//! The pipeline says whom it wants to ask and how patient it is. How they are reached is handed in, like the time.
+//! The pipeline says whom it wants to ask and how patient it is. How they are reached is handed in, like the time: on a
+//! machine it is [`Https`].
 
+mod answers;
+mod doors;
+mod gates;
+mod https;
+mod kept;
+mod trust;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::{HeaderMap, Method};
 use podium_types::object::{i64_at, str_at};
 use serde_json::Value;
+use tokio_rustls::rustls::sign::CertifiedKey;
+
+use crate::streams::Connection;
+
+pub use https::Https;
 
 /// The way to servers of others.
 pub trait Callbacks: Send + Sync {
@@ -20,6 +35,56 @@ pub trait Callbacks: Send + Sync {
         body: Bytes,
         patience: Patience,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
+
+    /// The same for any request. Like a POST it may arrive twice, if a connection is closed under it.
+    fn send<'a>(
+        &'a self,
+        _callee: &'a Callee,
+        _call: Call,
+        _patience: Patience,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async { Err(unreachable(NOBODY)) })
+    }
+
+    /// A connection of the caller's own, inside TLS, within so much time. Nothing is said on it yet, and HTTP/2 was not offered.
+    fn connect<'a>(
+        &'a self,
+        _callee: &'a Callee,
+        _manners: &'a Manners,
+        _time: Duration,
+    ) -> BoxFuture<'a, Result<Connection, CallError>> {
+        Box::pin(async { Err(unreachable(NOBODY)) })
+    }
+}
+
+/// One request, for the path of its [`Callee`]. By default a GET of JSON.
+#[derive(Debug, Clone, Default)]
+pub struct Call {
+    /// What is asked.
+    pub method: Method,
+    /// Beside those that say JSON, or in their place.
+    pub headers: HeaderMap,
+    /// May be empty.
+    pub body: Bytes,
+    /// Of its connection.
+    pub manners: Manners,
+}
+
+impl Call {
+    /// A POST of JSON.
+    #[must_use]
+    pub fn post(body: Bytes) -> Self {
+        Self { method: Method::POST, body, ..Self::default() }
+    }
+}
+
+/// What is proven when a connection begins. By default, who the server is.
+#[derive(Debug, Clone, Default)]
+pub struct Manners {
+    /// Who calls, for a server that asks.
+    pub certificate: Option<Arc<CertifiedKey>>,
+    /// Whether the server's certificate is not looked at: `insecureSkipTLSVerify`.
+    pub trusts_anybody: bool,
 }
 
 /// Who is called.
@@ -95,6 +160,12 @@ impl Callee {
     }
 }
 
+const NOBODY: &str = "this server calls nobody";
+
+fn unreachable(why: impl std::fmt::Display) -> CallError {
+    CallError::Unreachable(why.to_string())
+}
+
 /// A server that can reach nobody, as in the simulator.
 #[derive(Debug, Default)]
 pub struct NoCallbacks;
@@ -106,6 +177,6 @@ impl Callbacks for NoCallbacks {
         _: Bytes,
         _: Patience,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(async { Err(CallError::Unreachable("this server calls nobody".to_owned())) })
+        Box::pin(async { Err(unreachable(NOBODY)) })
     }
 }

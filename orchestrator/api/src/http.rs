@@ -17,6 +17,7 @@ mod body;
 mod certificates;
 mod clients;
 mod compress;
+mod connect;
 mod discovery;
 mod dismissal;
 mod exec;
@@ -71,6 +72,7 @@ use route::Route;
 pub use health::{GIT_VERSION, version};
 pub use limits::{Allowance, Limits};
 pub use listen::{ServeError, TlsParts, serve, tls_config};
+pub(crate) use proxy::endpoints;
 pub use recovery::Recovery;
 pub use reply::Reply;
 

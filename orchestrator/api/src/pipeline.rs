@@ -12,6 +12,7 @@
 //!
 //! No I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`Ids`] are handed in.
 
+mod admit;
 mod allocation;
 mod apply;
 mod bind;
@@ -30,7 +31,7 @@ mod options;
 mod read;
 pub(crate) mod review;
 mod room;
-mod scale;
+pub(crate) mod scale;
 mod served;
 mod signers;
 mod splice;
@@ -48,8 +49,8 @@ use podium_types::kind::resources;
 use podium_types::resource::{Action, Subresource};
 use podium_types::{GroupResource, Kind, Now, ObjectKey, Resource};
 
+use crate::admission::Admission;
 use crate::admission::pod_security::Level;
-use crate::admission::{Admission, Review};
 use crate::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject, User};
 use crate::bugs::Bugs;
 use crate::callbacks::{Callbacks, NoCallbacks};
@@ -486,24 +487,6 @@ impl Pipeline {
                 Ok(outcome)
             }
         }
-    }
-
-    async fn mutate(
-        &self,
-        review: Review<'_>,
-        object: &mut serde_json::Value,
-    ) -> Result<(), Status> {
-        for stage in &self.admission.mutating {
-            stage.admit(review, object).await?;
-        }
-        Ok(())
-    }
-
-    async fn admit(&self, review: Review<'_>, object: &serde_json::Value) -> Result<(), Status> {
-        for stage in &self.admission.validating {
-            stage.admit(review, object).await?;
-        }
-        Ok(())
     }
 }
 

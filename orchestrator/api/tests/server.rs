@@ -25,6 +25,9 @@ mod client;
 #[path = "support/pki.rs"]
 #[allow(dead_code, unreachable_pub, reason = "shared with others")]
 mod pki;
+#[path = "support/webhook.rs"]
+#[allow(dead_code, unreachable_pub, reason = "shared with others")]
+mod webhook;
 use client::{DEADLINE, Lines, Running, request};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -35,6 +38,8 @@ const TABLE: (&str, &str) =
 mod access;
 #[path = "server/apply.rs"]
 mod apply;
+#[path = "server/callbacks.rs"]
+mod callbacks;
 #[path = "server/clients.rs"]
 mod clients;
 #[path = "server/conversion.rs"]
@@ -61,6 +66,8 @@ mod secrecy;
 mod sockets;
 #[path = "server/tokens.rs"]
 mod tokens;
+#[path = "server/webhooks.rs"]
+mod webhooks;
 
 async fn server() -> Running {
     Running::start(Arc::new(NoPodStreams)).await

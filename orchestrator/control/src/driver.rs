@@ -25,6 +25,7 @@
 //! 6. Beats that have come are handed over before anything else is. A driver that looks at its nodes without having heard what
 //!    they said takes the living for dead.
 //! 7. Each [`Action::Measure`] is answered by one [`Input::Measured`], within seconds.
+//! 8. [`Input::Waiting`] says when a run begins to wait for a server of others, and when that is over.
 //!
 //! # What the driver promises
 //!
@@ -88,6 +89,13 @@ pub enum Input {
         run: RunId,
         /// One for each of its calls.
         results: Vec<CallResult>,
+    },
+    /// A run waits for a server of others, or does so no more. Meanwhile it takes no other's place: it gives the store nothing to do.
+    Waiting {
+        /// Which.
+        run: RunId,
+        /// Whether it does.
+        waits: bool,
     },
     /// The answer to [`Action::Fence`].
     Fenced {
@@ -193,6 +201,8 @@ pub struct Driver {
     controllers: Vec<Box<dyn Controller>>,
     queue: Queue,
     runs: BTreeMap<RunId, Run>,
+    /// Those of them that wait for a server of others.
+    waiting: BTreeSet<RunId>,
     last_run: u64,
     /// The last step has left plans to be made.
     interrupted: bool,
@@ -210,6 +220,7 @@ impl Driver {
             controllers,
             queue: Queue::default(),
             runs: BTreeMap::new(),
+            waiting: BTreeSet::new(),
             last_run: 0,
             interrupted: false,
             health: None,
@@ -279,6 +290,13 @@ impl Driver {
                 self.observe(&events, through, now.monotonic, &mut actions);
             }
             Input::Finished { run, results } => self.finish(now, run, &results, &mut actions),
+            Input::Waiting { run, waits } => {
+                if waits && self.runs.contains_key(&run) {
+                    self.waiting.insert(run);
+                } else {
+                    self.waiting.remove(&run);
+                }
+            }
             Input::Fenced { run, revision } => self.fenced(now, run, revision),
             Input::Heard(beat) => {
                 if let Some(health) = &mut self.health {
@@ -351,7 +369,7 @@ impl Driver {
     fn start_runs(&mut self, now: Now, actions: &mut Vec<Action>) {
         let mut plans = 0;
         self.interrupted = false;
-        while self.runs.len() < MOST_RUNS {
+        while self.runs.len() < MOST_RUNS + self.waiting.len() {
             if plans >= MOST_PLANS {
                 self.interrupted = self.queue.has_queued();
                 return;
@@ -453,6 +471,7 @@ impl Driver {
 
     fn close(&mut self, now: Now, id: RunId) {
         let Some(run) = self.runs.remove(&id) else { return };
+        self.waiting.remove(&id);
         match run.outcome {
             Outcome::Done => {
                 self.queue.done(now.monotonic, &run.task, run.revision, run.wake_after);

@@ -24,6 +24,7 @@ pub mod bugs;
 mod seats;
 mod term;
 mod term_store;
+mod waiting;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::{BoxFuture, Fuse, join, pending};
 use futures::stream::{BoxStream, FuturesUnordered, Peekable};
 use futures::{FutureExt, StreamExt, select_biased};
@@ -19,7 +20,7 @@ use podium_types::{ObjectKey, Step};
 use crate::bugs::{self, Bug};
 use crate::seats::TermSeats;
 use crate::term_store::TermStore;
-use crate::{AGAIN, Leading, Surroundings};
+use crate::{AGAIN, Leading, Surroundings, waiting};
 
 /// Where objects of the API are in the store.
 const ROOT: &str = "/registry/";
@@ -43,6 +44,8 @@ pub(crate) struct Term<'a> {
     told: Peekable<BoxStream<'static, Input>>,
     /// Everything that the driver has asked for and that has not ended.
     under_way: FuturesUnordered<BoxFuture<'static, Answer>>,
+    /// Where runs say that they wait.
+    waiting: (UnboundedSender<Input>, UnboundedReceiver<Input>),
     /// Done when the term is over, or the servers are others.
     over: Fuse<BoxFuture<'static, ()>>,
 }
@@ -88,6 +91,7 @@ impl<'a> Term<'a> {
             watch,
             told: surroundings.told().peekable(),
             under_way: FuturesUnordered::new(),
+            waiting: mpsc::unbounded(),
             over: over.boxed().fuse(),
         })
     }
@@ -160,6 +164,7 @@ impl<'a> Term<'a> {
         select_biased! {
             () = &mut self.over => Happening::Over,
             answer = answered => Happening::Answered(answer),
+            said = self.waiting.1.next() => Happening::Answered(said),
             event = watched => Happening::Watched(event),
             () = woken => Happening::Woken,
             _ = told => Happening::Told,
@@ -193,7 +198,7 @@ impl<'a> Term<'a> {
             Input::Observed { events, .. } => events.len(),
             Input::Finished { results, .. } => results.len(),
             Input::Measured(summaries) => summaries.len(),
-            Input::Fenced { .. } | Input::Heard(_) | Input::Woken => 0,
+            Input::Fenced { .. } | Input::Waiting { .. } | Input::Heard(_) | Input::Woken => 0,
         };
         let actions = self.driver.step(self.pipeline.now(), input);
         let amount = came_in + actions.len();
@@ -207,12 +212,15 @@ impl<'a> Term<'a> {
     fn act(&self, action: Action) {
         let pipeline = self.pipeline.clone();
         let future = match action {
-            Action::Run { run, controller, calls, .. } => async move {
-                let user = User::system(&format!("controller:{controller}"));
-                let results = make(&pipeline, &user, calls).await;
-                Some(Input::Finished { run, results })
+            Action::Run { run, controller, calls, .. } => {
+                let pipeline = waiting::telling(pipeline, run, self.waiting.0.clone());
+                async move {
+                    let user = User::system(&format!("controller:{controller}"));
+                    let results = make(&pipeline, &user, calls).await;
+                    Some(Input::Finished { run, results })
+                }
+                .boxed()
             }
-            .boxed(),
             Action::Report(steps) => async move {
                 // A notice that is lost is not worth a second try.
                 let _ = calls::make_all(&pipeline, &User::system("controller:events"), steps).await;

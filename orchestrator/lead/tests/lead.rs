@@ -18,6 +18,9 @@ use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use serde_json::{Value, json};
 
+#[path = "lead/webhooks.rs"]
+mod webhooks;
+
 /// Surroundings in which no time is ever over.
 struct Timeless;
 

@@ -78,6 +78,10 @@ kinds! {
         CLUSTER_TRUST_BUNDLES = cluster_trust_bundle: certificates::v1::ClusterTrustBundle;
         POD_CERTIFICATE_REQUESTS = pod_certificate_request: certificates::v1::PodCertificateRequest;
     }
+    admissionregistration with matching {
+        MUTATING_WEBHOOK_CONFIGURATIONS = mutating_webhook_configuration: admissionregistration::v1::MutatingWebhookConfiguration;
+        VALIDATING_WEBHOOK_CONFIGURATIONS = validating_webhook_configuration: admissionregistration::v1::ValidatingWebhookConfiguration;
+    }
     apiextensions {
         CUSTOM_RESOURCE_DEFINITIONS = custom_resource_definition: apiextensions::v1::CustomResourceDefinition;
     }

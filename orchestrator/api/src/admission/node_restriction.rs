@@ -77,6 +77,7 @@ fn check_pod(node: &str, review: Review<'_>) -> Result<(), String> {
         review.old.is_some_and(|pod| object::str_at(pod, &["spec", "nodeName"]) == Some(node));
     match (review.operation, mine) {
         (Operation::Create, _) => Err("can not create pods".into()),
+        (Operation::Connect, _) => Err("can not connect to pods".into()),
         (Operation::Update | Operation::Delete, true) => Ok(()),
         (Operation::Update, false) => {
             Err("can only update pod status for pods with spec.nodeName set to itself".into())

@@ -56,7 +56,7 @@ impl Validating for PodCertificates {
                 Operation::Update if review.old.and_then(chain_of).is_none() => {
                     check_answer(request, review.now.wall)
                 }
-                Operation::Update | Operation::Delete => Ok(()),
+                Operation::Update | Operation::Delete | Operation::Connect => Ok(()),
             };
             checked.map_err(|(field, why)| review.invalid(request, field, &why))
         })

@@ -40,9 +40,11 @@ impl Server {
             return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
         }
         if action == Some(Action::PortForward) {
+            self.admit_connection(context, path, "").await?;
             return self.forward(context, &pod, request);
         }
         let container = container(&pod, context.query.get("container"))?;
+        self.admit_connection(context, path, &container).await?;
         match action {
             Some(Action::Log) => self.log(context, &pod, container, request).await,
             _ => self.run(context, &pod, container, action == Some(Action::Attach), request).await,

@@ -9,7 +9,7 @@
 //! A request gets nowhere but to the pod that it names, or to one of the Service's namespace: where that is, its node knows and not
 //! its object, which others may write. Of a pod in its node's network that is the node's address, never its loopback.
 
-mod endpoints;
+pub(crate) mod endpoints;
 mod exchange;
 mod links;
 mod node;
@@ -113,6 +113,7 @@ impl Server {
             let kind = &path.resource.definition.names.singular;
             Status::bad_request(format!("invalid {kind} request {:?}", path.name))
         })?;
+        self.admit_connection(context, path, "").await?;
         let target = Target { name: called.name, subresource: None, ..path.target() };
         let object = self.pipeline.object(&target).await?;
         match path.subresource.as_ref().map(|part| part.action) {

@@ -165,7 +165,9 @@ impl Server {
         let encoding = negotiate::encoding(context.headers);
         if !target.name.is_empty() {
             let deleted = self.pipeline.delete(context.user, &target, &options).await?;
-            return Ok(reply::value(200, encoding, &deleted.answer(&target.resource)));
+            let mut reply = reply::value(200, encoding, &deleted.answer(&target.resource));
+            reply::warn(&mut reply, &deleted.warnings);
+            return Ok(reply);
         }
         if target.resource.namespaced() && target.namespace.is_empty() {
             return Err(Status::method_not_allowed_on_path());

@@ -33,7 +33,8 @@ impl Pipeline {
     }
 
     /// Puts each pod on its node if it has this uid (if one is given) and is on no node yet: hundreds of them in one transaction.
-    /// Gives for each the revision, or why not; one that is refused does not stop the others.
+    /// Gives for each the revision, or why not; one that is refused does not stop the others. No webhook and no policy is asked: all pods
+    /// of the cluster would wait behind the one that it holds.
     ///
     /// # Errors
     /// The authorizer's.
@@ -90,11 +91,14 @@ impl Pipeline {
 
     pub(super) async fn create_binding(
         &self,
+        user: &User,
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
     ) -> Result<Written, Status> {
-        let decoded = decode::decode(target.kind(), input, options.field_validation)?;
+        let mut decoded = decode::decode(target.kind(), input, options.field_validation)?;
+        let said = self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
+        decoded.warnings.extend(said);
         let object = decoded.object;
         let node = object::str_at(&object, &["target", "name"]).unwrap_or_default();
         let node_kind = object::str_at(&object, &["target", "kind"]).unwrap_or("Node");

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::join_all;
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kind::resources;
 use podium_types::resource::{Action, Verb};
@@ -16,7 +17,7 @@ use super::write::Write;
 use super::{
     Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation, decode, managed,
 };
-use crate::admission::{Operation as Doing, Review};
+use crate::admission::{Operation as Doing, Options, Review, Warnings};
 use crate::auth::User;
 use crate::bugs::Bug;
 use crate::seams;
@@ -24,6 +25,9 @@ use crate::status::Status;
 
 /// Names stay valid with a suffix behind them.
 const LONGEST_PREFIX: usize = 253 - 5;
+/// How many objects of one call are admitted together where that may mean waiting: at first, and at most.
+const ASKED_AT_FIRST: usize = 4;
+const ASKED_AT_MOST: usize = 64;
 /// What clients cannot say about a new object.
 const SERVER_FIELDS: [&str; 6] = [
     "uid",
@@ -33,6 +37,14 @@ const SERVER_FIELDS: [&str; 6] = [
     "managedFields",
     "selfLink",
 ];
+
+/// A new object that nobody has anything against.
+struct Admitted<'a> {
+    object: Value,
+    /// Which has to stay as it is.
+    namespace: Option<&'a Arc<Record>>,
+    warnings: Vec<String>,
+}
 
 impl Pipeline {
     /// Makes an object, or carries out an action on one (`binding`, `eviction`, `token`).
@@ -53,7 +65,7 @@ impl Pipeline {
         }
         match target.action() {
             None => self.create_object(user, target, input, options).await,
-            Some(Action::Bind) => self.create_binding(target, input, options).await,
+            Some(Action::Bind) => self.create_binding(user, target, input, options).await,
             Some(Action::Evict) => self.create_eviction(user, target, input, options).await,
             Some(Action::IssueToken) => self.create_token(user, target, input, options).await,
             Some(_) => Err(Status::method_not_allowed(&target.names(), "create")),
@@ -111,7 +123,8 @@ impl Pipeline {
     }
 
     /// Makes objects of one resource in one namespace, each as [`Pipeline::create`] does, hundreds of them in one transaction. Gives
-    /// for each the revision, or why not; one that is refused does not stop the others.
+    /// for each the revision, or why not; one that is refused does not stop the others. A webhook that fails for several at once does: it
+    /// may take its time for each.
     pub async fn create_all(
         &self,
         user: &User,
@@ -120,7 +133,9 @@ impl Pipeline {
     ) -> Vec<Result<u64, Status>> {
         let mut answers = Vec::with_capacity(objects.len());
         while answers.len() < objects.len() {
-            answers.extend(self.create_first(user, target, &objects[answers.len()..]).await);
+            let together = (2 * answers.len()).clamp(ASKED_AT_FIRST, ASKED_AT_MOST);
+            let rest = &objects[answers.len()..];
+            answers.extend(self.create_first(user, target, rest, together).await);
         }
         answers
     }
@@ -131,19 +146,19 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         objects: &[Value],
+        together: usize,
     ) -> Vec<Result<u64, Status>> {
         for _ in 0..MOST_ATTEMPTS {
             let view = match self.view().await {
                 Ok(view) => view,
                 Err(status) => return vec![Err(status); objects.len()],
             };
-            let (mut answers, mut write) = (Vec::new(), Write::default());
-            for object in objects {
-                if write.is_full() {
-                    break;
-                }
-                answers.push(self.add_new(user, target, object, &view, &mut write).await);
-            }
+            let mut write = Write::default();
+            let answers = if self.may_be_held_up(&view, &target.resource) {
+                self.add_asked(user, target, (objects, together), &view, &mut write).await
+            } else {
+                self.add_each(user, target, objects, &view, &mut write).await
+            };
             if write.operations.is_empty() {
                 return answers;
             }
@@ -158,19 +173,73 @@ impl Pipeline {
         objects.iter().map(busy).collect()
     }
 
-    async fn add_new(
+    /// Adds objects until the transaction is full.
+    async fn add_each(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        objects: &[Value],
+        view: &View,
+        write: &mut Write,
+    ) -> Vec<Result<u64, Status>> {
+        let mut answers = Vec::new();
+        for object in objects {
+            if write.is_full() {
+                break;
+            }
+            answers.push(match self.admit_one(user, target, object, view).await {
+                Ok(admitted) => {
+                    self.enter_new(user, target, admitted, view, write).await.map(|_| 0)
+                }
+                Err(status) => Err(status),
+            });
+        }
+        answers
+    }
+
+    /// Adds the first so many, all admitted before any is charged: nobody waits for a webhook who has the turn of a quota.
+    async fn add_asked(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        (objects, together): (&[Value], usize),
+        view: &View,
+        write: &mut Write,
+    ) -> Vec<Result<u64, Status>> {
+        let (mut asked, mut answers) = (Vec::new(), Vec::new());
+        for object in objects.iter().take(together) {
+            asked.push(self.admit_one(user, target, object, view));
+        }
+        for admitted in join_all(asked).await {
+            if write.is_full() {
+                break;
+            }
+            answers.push(match admitted {
+                Ok(admitted) => {
+                    self.enter_new(user, target, admitted, view, write).await.map(|_| 0)
+                }
+                Err(status) => Err(status),
+            });
+        }
+        let has_failed = |answer: &Result<u64, Status>| matches!(answer, Err(it) if it.code == 500);
+        if let Some(last) = answers.last().filter(|_| answers.iter().all(has_failed)).cloned() {
+            answers.resize(objects.len(), last);
+        }
+        answers
+    }
+
+    async fn admit_one<'a>(
         &self,
         user: &User,
         target: &Target<'_>,
         object: &Value,
-        view: &View,
-        write: &mut Write,
-    ) -> Result<u64, Status> {
+        view: &'a View,
+    ) -> Result<Admitted<'a>, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let options = WriteOptions::default();
         let wanted = self.wanted(target, object.clone().into(), &options)?;
-        self.draft_new(user, target, &wanted.object, view, &options, write).await.map(|_| 0)
+        self.admit_new(user, target, &wanted.object, view, &options).await
     }
 
     /// What the client asks for: read, in its stored form, with the defaults of its kind.
@@ -197,7 +266,20 @@ impl Pipeline {
         options: &WriteOptions,
         write: &mut Write,
     ) -> Result<Value, Status> {
-        let resource = &target.resource;
+        let admitted = self.admit_new(user, target, wanted, view, options).await?;
+        self.enter_new(user, target, admitted, view, write).await
+    }
+
+    /// All that is decided about a new object by itself, and may wait for others.
+    async fn admit_new<'a>(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        wanted: &Value,
+        view: &'a View,
+        options: &WriteOptions,
+    ) -> Result<Admitted<'a>, Status> {
+        let (resource, warnings) = (&target.resource, Warnings::default());
         let mut object = wanted.clone();
         let namespace = self.namespace_of_new(target, object::name(&object), view)?;
         self.settle_name(&mut object);
@@ -207,13 +289,19 @@ impl Pipeline {
             resource,
             subresource: "",
             namespace: target.namespace,
+            name: object::name(wanted),
+            options: Options::Write(options),
             old: None,
             state: view,
             now: self.now(),
             dry_run: options.dry_run,
-            warnings: &write.warnings,
+            warnings: &warnings,
+            pipeline: self,
         };
         self.mutate(review, &mut object).await?;
+        if !target.name.is_empty() && object::name(&object) != target.name {
+            return Err(other_name(object::name(&object), target.name));
+        }
         self.stamp(resource, &mut object);
         self.establish(target, &mut object);
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
@@ -228,6 +316,22 @@ impl Pipeline {
             None => self.owners_of_new(user, options, &resource.definition, (wanted, &object)),
         };
         managed::note(&mut object, owners);
+        Ok(Admitted { object, namespace, warnings: warnings.take() })
+    }
+
+    /// The rest, which waits for nothing but the store: from here on the write has the turn of its namespace's quotas.
+    async fn enter_new(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        admitted: Admitted<'_>,
+        view: &View,
+        write: &mut Write,
+    ) -> Result<Value, Status> {
+        let (resource, Admitted { object, namespace, warnings }) = (&target.resource, admitted);
+        for warning in warnings {
+            write.warnings.say(warning);
+        }
         let key: Arc<str> = target.key_of(object::name(&object)).into();
         let allocated = allocation::of(resource.stored_as(), &object);
         let mut keys = allocated.iter().map(String::as_str).chain([&*key]);

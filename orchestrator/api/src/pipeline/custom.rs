@@ -25,7 +25,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// 404 if its kind is not defined any more.
-    pub(super) fn converter(&self, into: &Arc<Resource>) -> Result<Converter, Status> {
+    pub(crate) fn converter(&self, into: &Arc<Resource>) -> Result<Converter, Status> {
         let resources = self.resources();
         let kind = resources.custom(into.stored_as()).ok_or_else(Status::no_such_resource)?;
         let callbacks = Arc::clone(&self.outside.callbacks);

@@ -57,7 +57,7 @@ pub(crate) fn decode(
 }
 
 /// Makes an object say what it is.
-pub(super) fn set_header(kind: &Kind, object: &mut Value) {
+pub(crate) fn set_header(kind: &Kind, object: &mut Value) {
     let map = podium_types::object::map_of(object);
     map.insert("apiVersion".to_owned(), kind.api_version().into());
     map.insert("kind".to_owned(), (&*kind.name).into());

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use jiff::SignedDuration;
-use podium_store::{Outcome, Record};
+use podium_store::{Outcome, Record, View};
 use podium_types::custom::standing;
 use podium_types::resource::{Deletion, Verb};
 use podium_types::{Propagation, Resource, namespace, object, time};
@@ -24,7 +24,7 @@ use super::read::check_verb;
 use super::served::parse;
 use super::write::Write;
 use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, Served, Target};
-use crate::admission::{Operation as Doing, Review, Warnings};
+use crate::admission::{Operation as Doing, Options, Review, Warnings};
 use crate::auth::User;
 use crate::bugs::Bug;
 use crate::status::{self, Status};
@@ -45,6 +45,8 @@ pub struct Deleted {
     pub gone: bool,
     /// The revision of the change; of the object, if there was nothing to change.
     pub revision: u64,
+    /// Sentences for the client.
+    pub warnings: Vec<String>,
 }
 
 impl Deleted {
@@ -129,16 +131,17 @@ impl Pipeline {
         target: &Target<'_>,
         options: &DeleteOptions,
     ) -> Result<Deleted, Status> {
-        self.delete_disrupting(user, target, options, &|_, _, _| Ok(())).await
+        self.delete_disrupting(user, target, options, None).await
     }
 
-    /// Deletes an object, and writes what `disrupt` asks for it in the same transaction.
+    /// Deletes an object, and writes what `disrupt` asks for it in the same transaction. With that it is an eviction, which
+    /// webhooks and policies have been asked about as such.
     pub(super) async fn delete_disrupting(
         &self,
         user: &User,
         target: &Target<'_>,
         options: &DeleteOptions,
-        disrupt: &Disrupt<'_>,
+        disrupt: Option<&Disrupt<'_>>,
     ) -> Result<Deleted, Status> {
         let resource = &target.resource;
         if resource.definition.deletion == Deletion::Namespace && IMMORTAL.contains(&target.name) {
@@ -152,28 +155,26 @@ impl Pipeline {
             };
             let mut stored = parse(&*self.current(resource, &record).await?);
             self.check_preconditions(target, options, &stored, &record)?;
-            let review = Review {
-                user,
-                operation: Doing::Delete,
-                resource,
-                subresource: "",
-                namespace: target.namespace,
-                old: Some(&stored),
-                state: &view,
-                now: self.now(),
-                dry_run: options.dry_run,
-                warnings: &Warnings::default(),
+            object::set_resource_version(&mut stored, Some(record.mod_revision.0));
+            let evicts = disrupt.is_some();
+            let warnings =
+                self.admit_deletion(user, target, (options, evicts), &stored, &view).await?;
+            object::set_resource_version(&mut stored, None);
+            let deleted = |stored, revision, gone| {
+                let object = self.written(target, stored, Some(revision), Vec::new()).object;
+                Deleted { object, gone, revision, warnings }
             };
-            self.admit(review, &stored).await?;
 
             let mut write = Write::default();
             write.rest_on(&record);
-            disrupt(&view, &mut stored, &mut write)?;
+            if let Some(disrupt) = disrupt {
+                disrupt(&view, &mut stored, &mut write)?;
+            }
             let present = record.mod_revision.0;
             let step = plan(resource, &stored, options, self.now().wall);
             let gone = match step {
                 Step::Nothing => {
-                    return Ok(self.deleted(target, stored, present, false));
+                    return Ok(deleted(stored, present, false));
                 }
                 Step::Remove => {
                     write.delete(record.key.clone());
@@ -191,20 +192,49 @@ impl Pipeline {
                 }
             };
             if options.dry_run {
-                return Ok(self.deleted(target, stored, present, gone));
+                return Ok(deleted(stored, present, gone));
             }
             if let Outcome::Committed { revision } = self.commit(write).await? {
                 let shown = if gone { present } else { revision.0 };
-                let deleted = self.deleted(target, stored, shown, gone);
+                let deleted = deleted(stored, shown, gone);
                 return Ok(Deleted { revision: revision.0, ..deleted });
             }
         }
         Err(Status::modified(&resource.names, target.name))
     }
 
-    fn deleted(&self, target: &Target<'_>, stored: Value, revision: u64, gone: bool) -> Deleted {
-        let object = self.written(target, stored, Some(revision), Vec::new()).object;
-        Deleted { object, gone, revision }
+    /// Gives what the client is to hear.
+    async fn admit_deletion(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        (options, evicts): (&DeleteOptions, bool),
+        stored: &Value,
+        view: &View,
+    ) -> Result<Vec<String>, Status> {
+        let warnings = Warnings::default();
+        let review = Review {
+            user,
+            operation: Doing::Delete,
+            resource: &target.resource,
+            subresource: "",
+            namespace: target.namespace,
+            name: target.name,
+            options: Options::Delete(options),
+            old: Some(stored),
+            state: view,
+            now: self.now(),
+            dry_run: options.dry_run,
+            warnings: &warnings,
+            pipeline: self,
+        };
+        if evicts {
+            self.admit_built_in(review, stored).await?;
+        } else {
+            self.mutate(review, &mut Value::Null).await?;
+            self.admit(review, stored).await?;
+        }
+        Ok(warnings.take())
     }
 
     fn check_preconditions(

@@ -33,11 +33,13 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<Written, Status> {
-        let decoded = decode::decode(target.kind(), input, options.field_validation)?;
+        let mut decoded = decode::decode(target.kind(), input, options.field_validation)?;
         let named = object::name(&decoded.object);
         if !named.is_empty() && named != target.name {
             return Err(Status::bad_request("name in URL does not match name in Eviction object"));
         }
+        let said = self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
+        decoded.warnings.extend(said);
         let wanted = object::at(&decoded.object, &["deleteOptions"]);
         let mut delete = DeleteOptions::from_object(wanted)?;
         delete.dry_run |= options.dry_run;
@@ -47,7 +49,7 @@ impl Pipeline {
             blame(pod, &now);
             disrupt(view, pod, &now, write)
         };
-        let deleted = self.delete_disrupting(user, &pod, &delete, &disrupt).await?;
+        let deleted = self.delete_disrupting(user, &pod, &delete, Some(&disrupt)).await?;
         let object = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
         Ok(Written { object, revision: deleted.revision, warnings: decoded.warnings })
     }

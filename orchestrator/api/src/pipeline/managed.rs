@@ -23,6 +23,16 @@ pub(super) enum Owners {
 }
 
 impl Owners {
+    /// Those of an object that admission has changed: a note in brief that was kept would give what it added to somebody.
+    pub(super) fn of_mutated(self, user: &User, definition: &Definition, stored: &Value) -> Self {
+        match self {
+            Self::Noted(Some(_)) if !user.is_cluster() => {
+                Self::Known(brief::managers_of(definition, stored))
+            }
+            owners => owners,
+        }
+    }
+
     /// Notes them in the finished object.
     pub(super) fn note(self, definition: &Definition, object: &mut Value) {
         let noted = match self {

@@ -5,7 +5,7 @@ use podium_types::selector::LabelSelector;
 use serde_json::{Value, json};
 
 /// The Scale of a stored object with its resourceVersion.
-pub(super) fn of(object: &Value) -> Value {
+pub(crate) fn of(object: &Value) -> Value {
     let mut metadata =
         json!({"name": object::name(object), "namespace": object::namespace(object)});
     for field in ["uid", "resourceVersion", "creationTimestamp"] {
@@ -32,7 +32,7 @@ pub(super) fn of(object: &Value) -> Value {
 }
 
 /// The object with the number of replicas of a Scale.
-pub(super) fn put(stored: &Value, scale: &Value) -> Value {
+pub(crate) fn put(stored: &Value, scale: &Value) -> Value {
     let mut object = stored.clone();
     let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
     object::child_mut(object::map_of(&mut object), "spec")

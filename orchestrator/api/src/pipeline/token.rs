@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::review::user_info;
 use super::served::parse;
 use super::{Input, Pipeline, Target, WriteOptions, Written, allocation, decode};
-use crate::admission::{Operation as Doing, Review, Warnings};
+use crate::admission::{Operation as Doing, Options, Review, Warnings};
 use crate::auth::User;
 use crate::auth::token::{self, TokenError, account_name};
 use crate::seams;
@@ -48,13 +48,17 @@ impl Pipeline {
             resource: &target.resource,
             subresource: target.part_name(),
             namespace: target.namespace,
+            name: target.name,
+            options: Options::Write(options),
             old: None,
             state: &view,
             now: self.now(),
             dry_run: options.dry_run,
             warnings: &said,
+            pipeline: self,
         };
         // What was asked for, before it is completed.
+        self.mutate(review, &mut request).await?;
         self.admit(review, &request).await?;
         warnings.extend(said.take());
         self.settle_request(target, &mut request)?;

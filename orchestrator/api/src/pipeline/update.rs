@@ -18,7 +18,7 @@ use super::{
     FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation,
     charge, custom, decode, delete, managed, scale,
 };
-use crate::admission::{Operation as Doing, Review, Warnings};
+use crate::admission::{Operation as Doing, Options, Review, Warnings};
 use crate::auth::User;
 use crate::bugs::Bug;
 use crate::patch::{Managers, Patch, PatchError};
@@ -211,7 +211,7 @@ impl Pipeline {
         let sent = managed::take(&mut object);
         strategy::prepare_update(&resource.definition, &mut object, stored, part);
         self.authorize_signer(user, target, Some(stored), &object).await?;
-        let owners = match wanted.managers {
+        let mut owners = match wanted.managers {
             Some(managers) => Owners::Known(managers),
             None => self.owners_of_change(user, target, options, sent, (stored, &object)),
         };
@@ -221,13 +221,21 @@ impl Pipeline {
             resource,
             subresource: target.part_name(),
             namespace: target.namespace,
+            name: target.name,
+            options: Options::Write(options),
             old: Some(stored),
             state: view,
             now: self.now(),
             dry_run: options.dry_run,
             warnings: &warnings,
+            pipeline: self,
         };
-        self.mutate(review, &mut object).await?;
+        if self.mutate(review, &mut object).await? {
+            // A webhook may write no more than the client.
+            strategy::prepare_update(&resource.definition, &mut object, stored, part);
+            self.authorize_signer(user, target, Some(stored), &object).await?;
+            owners = owners.of_mutated(user, &resource.definition, stored);
+        }
         self.establish(target, &mut object);
         custom::check_end(target, view, &object)?;
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;

@@ -52,6 +52,7 @@ fn example(resource: &str) -> Value {
         }),
         "ipaddresses" => json!({"spec": {"parentRef": {"resource": "gateways", "name": "g"}}}),
         "limitranges" => json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}}),
+        "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => json!({}),
         "poddisruptionbudgets" => json!({"spec": {"minAvailable": 1}}),
         "pods" => json!({"spec": pod}),
         "podtemplates" => json!({"template": template}),

@@ -8,6 +8,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
+use podium_api::callbacks::Https;
 use podium_api::http::{Limits, OpenPath, Server, serve};
 use podium_api::pipeline::Config;
 use podium_api::seams::{SystemClock, SystemIds};
@@ -68,7 +69,10 @@ impl Running {
         store.initialise(vec![Member { id: me, public_key: Vec::new() }]).await.expect("new");
         let store: Arc<dyn StoreHandle> = Arc::new(store);
         let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
+        let https = Https::new(Arc::clone(&store));
+        https.reach_pods_by(Arc::clone(&streams));
         let pipeline = Pipeline::new(store, clock, ids, Config::default())
+            .with_callbacks(Arc::new(https))
             .with_expressions(Arc::new(crate::cel::pool(podium_cel::Limits::default())));
         bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], 6443).await.expect("first objects");
 

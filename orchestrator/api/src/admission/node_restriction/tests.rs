@@ -57,6 +57,9 @@ fn review_by(
         now,
         dry_run,
         warnings: &Warnings::default(),
+        name: "",
+        options: crate::admission::Options::None,
+        pipeline: &crate::admission::idle_pipeline(),
     };
     futures::executor::block_on(NodeRestriction.admit(review, new)).map_err(|status| {
         assert_eq!((status.code, status.reason), (403, "Forbidden"));

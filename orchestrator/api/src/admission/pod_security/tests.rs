@@ -207,6 +207,9 @@ fn review(
         now: Now { monotonic: std::time::Duration::ZERO, wall },
         dry_run: false,
         warnings: &warnings,
+        name: "",
+        options: crate::admission::Options::None,
+        pipeline: &crate::admission::idle_pipeline(),
     };
     let checked = PodSecurity::new(Level::Privileged).check(review, new);
     checked.map(|()| warnings.take()).map_err(|status| status.message)

@@ -7,14 +7,14 @@ use crate::status::Status;
 
 /// A pod that serves a port of a Service, as a slice says.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Endpoint<'a> {
-    pub(super) pod: &'a str,
-    pub(super) address: &'a str,
-    pub(super) port: u16,
+pub(crate) struct Endpoint<'a> {
+    pub(crate) pod: &'a str,
+    pub(crate) address: &'a str,
+    pub(crate) port: u16,
 }
 
 /// What slices call the port that a client names, or numbers; the port of a Service that has one without a name is not named.
-pub(super) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a str, Status> {
+pub(crate) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a str, Status> {
     let Ok(number) = asked.parse::<i64>() else { return Ok(asked) };
     let mut ports = list_at(service, &["spec", "ports"]).iter();
     let found = ports.find(|port| i64_at(port, &["port"]) == Some(number));
@@ -26,7 +26,7 @@ pub(super) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a st
 }
 
 /// The ready endpoints at a port that are pods of the namespace.
-pub(super) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec<Endpoint<'a>> {
+pub(crate) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec<Endpoint<'a>> {
     let mut ready = Vec::new();
     for slice in slices {
         let named = list_at(slice, &["ports"]).iter().find(|found| {
@@ -48,7 +48,7 @@ pub(super) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec
 }
 
 /// Whether a pod has this address.
-pub(super) fn has_address(pod: &Value, address: &str) -> bool {
+pub(crate) fn has_address(pod: &Value, address: &str) -> bool {
     let all = list_at(pod, &["status", "podIPs"]).iter();
     all.filter_map(|it| str_at(it, &["ip"])).any(|own| own == address)
         || str_at(pod, &["status", "podIP"]) == Some(address)

@@ -1,0 +1,38 @@
+//! What no webhook and no policy is asked about.
+//!
+//! Their own kinds, so that one that is broken can be taken away. And what the cluster notes by itself of who lives and what runs
+//! where: a webhook is a pod, and comes back only if that goes on without it.
+
+use podium_types::kind::resources;
+use podium_types::{GroupResource, object};
+
+use super::{Operation, Review};
+
+const NOTES: [GroupResource; 7] = [
+    resources::NODES,
+    resources::MACHINES,
+    resources::CLUSTER_UPGRADES,
+    resources::LEASES,
+    resources::ENDPOINTS,
+    resources::ENDPOINT_SLICES,
+    resources::EVENTS,
+];
+
+/// See the module.
+pub(crate) fn is_exempt(review: Review<'_>) -> bool {
+    let resource = review.resource.stored_as();
+    if resource.group == resources::VALIDATING_WEBHOOK_CONFIGURATIONS.group {
+        return true;
+    }
+    if !review.user.is_cluster() {
+        return false;
+    }
+    if *resource == resources::PODS {
+        // Its deletion was admitted when it began.
+        let has_ended = review.operation == Operation::Delete
+            && review.old.and_then(object::deletion_timestamp).is_some();
+        return has_ended || review.subresource == "status";
+    }
+    NOTES.contains(resource)
+        || (*resource == resources::SERVICE_ACCOUNTS && review.subresource == "token")
+}

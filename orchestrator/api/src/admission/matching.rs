@@ -1,0 +1,138 @@
+//! Which requests a webhook or a policy is for ([`Criteria`]), what it is shown of them ([`Seen`]), and who is asked twice
+//! ([`Rounds`]).
+//!
+//! ```text
+//!  Review ── Criteria::matches ──► the version that it wants ── Seen::of ──► conditions ──► it decides ── Seen::put_back
+//! ```
+//!
+//! Elsewhere: what none of them is asked about (`exempt`).
+
+mod rounds;
+mod rule;
+mod seen;
+
+use podium_types::kind::resources;
+use podium_types::{LabelSelector, ObjectKey, Resource, object};
+use serde_json::Value;
+
+use super::{Operation, Review};
+use rule::Rule;
+
+pub use rounds::Rounds;
+pub use seen::{CONDITION_VARIABLES, Seen, convert};
+
+/// Rules and selectors, read once.
+#[derive(Debug, Clone)]
+pub struct Criteria {
+    /// `None`: everything.
+    rules: Option<Vec<Rule>>,
+    excluded: Vec<Rule>,
+    namespaces: LabelSelector,
+    objects: LabelSelector,
+    /// Whether a rule for one version is one for all.
+    equivalent: bool,
+}
+
+impl Criteria {
+    /// Those of a webhook. Without rules it is for nothing.
+    #[must_use]
+    pub fn of_webhook(webhook: &Value) -> Self {
+        Self { rules: Some(Rule::all(&webhook["rules"])), ..Self::of_resources(webhook) }
+    }
+
+    /// Those of a `MatchResources`: a policy's `matchConstraints`, a binding's `matchResources`. What it does not say, or if it is null,
+    /// is no limit.
+    #[must_use]
+    pub fn of_resources(said: &Value) -> Self {
+        let selector = |field: &str| match &said[field] {
+            Value::Null => LabelSelector::everything(),
+            selector => {
+                LabelSelector::from_object(selector).unwrap_or_else(|_| LabelSelector::nothing())
+            }
+        };
+        Self {
+            rules: Some(Rule::all(&said["resourceRules"])).filter(|rules| !rules.is_empty()),
+            excluded: Rule::all(&said["excludeResourceRules"]),
+            namespaces: selector("namespaceSelector"),
+            objects: selector("objectSelector"),
+            equivalent: said["matchPolicy"] != "Exact",
+        }
+    }
+
+    /// Whether new objects of a resource may match; which do, [`Criteria::matches`] says.
+    #[must_use]
+    pub fn may_match_new(&self, resource: &Resource) -> bool {
+        let fits = |rule: &Rule| rule.is_for(Operation::Create, resource, "");
+        self.rules.as_ref().is_none_or(|rules| rules.iter().any(fits))
+    }
+
+    /// In which version a request is wanted, if it is. `object` is what the stage was given.
+    #[must_use]
+    pub fn matches(&self, review: Review<'_>, object: &Value) -> Option<Resource> {
+        let version = match &self.rules {
+            Some(rules) => self.version(rules, review)?,
+            None => review.resource.clone(),
+        };
+        let is_wanted = self.version(&self.excluded, review).is_none()
+            && self.selects_object(review, object)
+            && self.selects_namespace(review, object);
+        is_wanted.then_some(version)
+    }
+
+    /// The version of the request if a rule names it, else the first other one that a rule names.
+    fn version(&self, rules: &[Rule], review: Review<'_>) -> Option<Resource> {
+        let Review { operation, resource, subresource, name, .. } = review;
+        let fits = |rule: &&Rule| rule.is_for(operation, resource, subresource) && rule.names(name);
+        let rules: Vec<&Rule> = rules.iter().filter(fits).collect();
+        if rules.iter().any(|rule| rule.is_for_version(resource)) {
+            return Some(resource.clone());
+        }
+        if rules.is_empty() || !self.equivalent {
+            return None;
+        }
+        let served = review.pipeline.resources();
+        let is_same = |other: &Resource| {
+            other.stored_as() == resource.stored_as()
+                && (subresource.is_empty() || other.subresource(subresource).is_some())
+        };
+        let named = |rule: &&Rule| served.all().find(|it| is_same(it) && rule.is_for_version(it));
+        rules.iter().find_map(named).map(|other| Resource::clone(other))
+    }
+
+    /// By its labels as they are, or as they will be. A Scale has none.
+    fn selects_object(&self, review: Review<'_>, object: &Value) -> bool {
+        if self.objects.is_everything() {
+            return true;
+        }
+        if review.is_scale() {
+            return self.objects.matches(&Value::Null);
+        }
+        let new = matches!(review.operation, Operation::Create | Operation::Update);
+        new.then_some(object).into_iter().chain(review.old).any(|it| self.objects.matches(it))
+    }
+
+    /// What is in no namespace is selected always, and a namespace by its own labels.
+    fn selects_namespace(&self, review: Review<'_>, object: &Value) -> bool {
+        if self.namespaces.is_everything() {
+            return true;
+        }
+        if *review.resource.stored_as() == resources::NAMESPACES {
+            let old = review.old.filter(|_| review.operation == Operation::Delete);
+            return self.namespaces.matches(old.unwrap_or(object));
+        }
+        !review.resource.namespaced() || self.namespaces.matches(&namespace_of(review))
+    }
+}
+
+/// The namespace that a request is in; null if it is in none.
+#[must_use]
+pub fn namespace_of(review: Review<'_>) -> Value {
+    let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
+    let read = record.and_then(|record| {
+        let mut namespace = serde_json::from_slice(&record.value).ok()?;
+        object::set_metadata(&mut namespace, "managedFields", None);
+        object::set_resource_version(&mut namespace, Some(record.mod_revision.0));
+        Some(namespace)
+    });
+    read.unwrap_or_default()
+}

@@ -1,0 +1,88 @@
+//! One rule: what is done to which resources.
+
+use podium_types::Resource;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::admission::Operation;
+
+/// A `RuleWithOperations`, with names if it is a policy's.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Rule {
+    operations: Vec<String>,
+    api_groups: Vec<String>,
+    api_versions: Vec<String>,
+    resources: Vec<String>,
+    resource_names: Vec<String>,
+    scope: String,
+}
+
+impl Rule {
+    pub(super) fn all(rules: &Value) -> Vec<Self> {
+        Vec::deserialize(rules).unwrap_or_default()
+    }
+
+    /// Whether it is for this, in some group and version. `*` is every resource and none of their parts; `pods/*` is pods with theirs.
+    pub(super) fn is_for(&self, operation: Operation, resource: &Resource, part: &str) -> bool {
+        let is_named = |named: &String| {
+            let (plural, below) = named.split_once('/').unwrap_or((named, ""));
+            fits(plural, &resource.names.resource) && fits(below, part)
+        };
+        let other_scope = if resource.namespaced() { "Cluster" } else { "Namespaced" };
+        has(&self.operations, operation.as_str())
+            && self.scope != other_scope
+            && self.resources.iter().any(is_named)
+    }
+
+    pub(super) fn is_for_version(&self, resource: &Resource) -> bool {
+        has(&self.api_groups, &resource.names.group)
+            && has(&self.api_versions, &resource.kind.version)
+    }
+
+    pub(super) fn names(&self, name: &str) -> bool {
+        self.resource_names.is_empty() || self.resource_names.iter().any(|it| it == name)
+    }
+}
+
+fn fits(pattern: &str, text: &str) -> bool {
+    pattern == "*" || pattern == text
+}
+
+fn has(patterns: &[String], text: &str) -> bool {
+    patterns.iter().any(|pattern| fits(pattern, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_types::kinds::{self, resources};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_star_is_every_resource_and_none_of_their_parts() {
+        for (named, scope, expected) in [
+            ("*", "*", [true, false, true, false]),
+            ("*/*", "*", [true, true, true, true]),
+            ("*/status", "*", [false, true, false, true]),
+            ("pods", "*", [true, false, false, false]),
+            ("pods/*", "*", [true, true, false, false]),
+            ("pods/exec", "*", [false, false, false, false]),
+            ("*/*", "Cluster", [false, false, true, true]),
+            ("*/*", "Namespaced", [true, true, false, false]),
+        ] {
+            let rule = json!([{"operations": ["UPDATE"], "resources": [named], "scope": scope}]);
+            let rule = &Rule::all(&rule)[0];
+            let is_for = |operation, resource, part| {
+                rule.is_for(operation, kinds::stored(&resource).expect("served"), part)
+            };
+            let (pods, spaces) = (resources::PODS, resources::NAMESPACES);
+            let asked =
+                [(pods.clone(), ""), (pods, "status"), (spaces.clone(), ""), (spaces, "status")];
+            let found = asked.map(|(resource, part)| is_for(Operation::Update, resource, part));
+            assert_eq!(found, expected, "{named} in {scope}");
+            assert!(!is_for(Operation::Create, resources::PODS, ""));
+        }
+    }
+}

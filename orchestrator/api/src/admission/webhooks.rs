@@ -1,0 +1,301 @@
+//! Admission by servers of others. Those that may change an object are asked one after the other, by the names of their configurations;
+//! those that may only refuse it all at once.
+//!
+//! Which there are is read from the state that a request is decided on, so one counts from the write behind its own, on every voter.
+//! A webhook that cannot be called or makes no sense has failed, and its `failurePolicy` says what follows. One that asks for what
+//! cannot be done to the object fails the request.
+//!
+//! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::callbacks`]).
+
+mod answer;
+mod patch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use podium_store::{Record, View};
+use podium_types::kind::resources;
+use podium_types::kinds::admissionregistration::validating_webhook_configuration::REVIEW_VERSIONS;
+use podium_types::validation::{Cause, CauseReason};
+use podium_types::{GroupResource, ObjectKey, Resource, object};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::matching::{CONDITION_VARIABLES, Criteria, Rounds, Seen};
+use super::{Configured, Operation, Review, Validating};
+use crate::callbacks::{CallError, Callee, Patience, Place};
+use crate::memory::Memory;
+use crate::status::Status;
+use answer::{Question, Verdict};
+
+const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
+const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
+/// Holds, in base64, a patch that replaces all of the largest object.
+const ANSWER_BYTES: usize = 3 * 1024 * 1024;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Webhooks(Memory<Vec<Webhook>>);
+
+#[derive(Debug)]
+struct Webhook {
+    name: String,
+    /// With that of its configuration: no other has it.
+    full_name: String,
+    criteria: Criteria,
+    conditions: Vec<Value>,
+    callee: Callee,
+    time: Duration,
+    /// Of AdmissionReview.
+    version: &'static str,
+    mutates: bool,
+    fails_open: bool,
+    is_asked_again: bool,
+}
+
+impl Webhooks {
+    fn all(&self, state: &View, resource: &GroupResource) -> Arc<Vec<Webhook>> {
+        let prefix = ObjectKey::prefix(resource, None);
+        let read = |records: &[Arc<Record>]| {
+            let mut all = Vec::new();
+            for record in records {
+                let said: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+                let read = |webhook| Webhook::read(&record.key, webhook, *resource == MUTATING);
+                all.extend(object::list_at(&said, &["webhooks"]).iter().map(read));
+            }
+            all
+        };
+        self.0.recall(&prefix, || state.range(&prefix), read)
+    }
+}
+
+impl Configured for Webhooks {
+    fn mutate<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a mut Value,
+        rounds: &'a mut Rounds,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            for webhook in &*self.all(review.state, &MUTATING) {
+                if rounds.is_due(&webhook.full_name, object) {
+                    webhook.mutate(review, object, rounds).await?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn validate<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let (all, mut asked) = (self.all(review.state, &VALIDATING), Vec::new());
+            for webhook in &*all {
+                if let Some(version) = webhook.criteria.matches(review, object) {
+                    asked.push(webhook.validate(review, version, object));
+                }
+            }
+            join_all(asked).await.into_iter().collect()
+        })
+    }
+
+    fn may_hold_up(&self, state: &View, resource: &Resource) -> bool {
+        let is_for_it = |webhook: &Webhook| webhook.criteria.may_match_new(resource);
+        [MUTATING, VALIDATING].iter().any(|kind| self.all(state, kind).iter().any(is_for_it))
+    }
+}
+
+impl Webhook {
+    fn read(configuration: &str, said: &Value, mutates: bool) -> Self {
+        let name = said["name"].as_str().unwrap_or_default().to_owned();
+        let seconds = said["timeoutSeconds"].as_u64().unwrap_or(10);
+        let mut callee = Callee::of(&said["clientConfig"]);
+        let (Place::Service { path: end, .. } | Place::Url(end)) = &mut callee.place;
+        *end = format!("{end}?timeout={seconds}s");
+        let mut versions = object::list_at(said, &["admissionReviewVersions"]).iter();
+        let version = versions.find_map(|said| REVIEW_VERSIONS.into_iter().find(|it| said == it));
+        Self {
+            full_name: format!("{configuration}/{name}"),
+            name,
+            criteria: Criteria::of_webhook(said),
+            conditions: object::list_at(said, &["matchConditions"]).to_vec(),
+            callee,
+            time: Duration::from_secs(seconds),
+            version: version.unwrap_or(REVIEW_VERSIONS[0]),
+            mutates,
+            fails_open: said["failurePolicy"] == "Ignore",
+            is_asked_again: said["reinvocationPolicy"] == "IfNeeded",
+        }
+    }
+
+    async fn mutate(
+        &self,
+        review: Review<'_>,
+        object: &mut Value,
+        rounds: &mut Rounds,
+    ) -> Result<(), Status> {
+        let Some(version) = self.criteria.matches(review, object) else { return Ok(()) };
+        let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
+        if let Some(patch) = self.ask(review, &seen).await? {
+            let unfit = |why| Status::internal(format!("admission webhook {:?} {why}", self.name));
+            let changed = patch::apply(&seen.object, patch).map_err(unfit)?;
+            seen.put_back(review, changed, object, rounds).await.map_err(unfit)?;
+        }
+        if self.is_asked_again {
+            rounds.ask_again(&self.full_name, object);
+        }
+        Ok(())
+    }
+
+    async fn validate(
+        &self,
+        review: Review<'_>,
+        version: Resource,
+        object: &Value,
+    ) -> Result<(), Status> {
+        let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
+        self.ask(review, &seen).await.map(drop)
+    }
+
+    /// What it is shown of a request that its rules match, if that meets its conditions.
+    async fn see(
+        &self,
+        review: Review<'_>,
+        version: Resource,
+        object: &Value,
+    ) -> Result<Option<Seen>, Status> {
+        let seen = Seen::of(review, version, object).await?;
+        match seen.meets(review, &self.conditions).await {
+            Ok(met) => Ok(met.then_some(seen)),
+            Err(_) if self.fails_open => Ok(None),
+            Err(why) => Err(Status::forbidden(&review.resource.names, review.name, &why)),
+        }
+    }
+
+    /// Gives what it wants changed.
+    async fn ask(
+        &self,
+        review: Review<'_>,
+        seen: &Seen,
+    ) -> Result<Option<json_patch::Patch>, Status> {
+        let name = &self.name;
+        match self.call(review, seen).await {
+            Ok(Verdict { warnings, outcome }) => {
+                for warning in warnings {
+                    review.warnings.say(warning);
+                }
+                outcome
+            }
+            Err(why) if self.fails_open => {
+                tracing::debug!(webhook = name, why, "a webhook has failed, and is passed over");
+                Ok(None)
+            }
+            Err(why) => Err(Status::internal(format!("failed calling webhook {name:?}: {why}"))),
+        }
+    }
+
+    async fn call(&self, review: Review<'_>, seen: &Seen) -> Result<Verdict, String> {
+        let (uid, api_version) =
+            (review.pipeline.new_uid(), format!("admission.k8s.io/{}", self.version));
+        let request =
+            Request { uid: &uid, rest: &seen.request, object: &seen.object, old_object: &seen.old };
+        let body = AdmissionReview { kind: "AdmissionReview", api_version: &api_version, request };
+        let body = serde_json::to_vec(&body).map_err(|error| error.to_string())?;
+        let patience = Patience { time: self.time, answer_bytes: ANSWER_BYTES };
+        let answer = review.pipeline.outside().callbacks.post(&self.callee, body.into(), patience);
+        let answer = answer.await.map_err(|error| self.failure(&error))?;
+        let question = Question {
+            name: &self.name,
+            api_version: &api_version,
+            uid: &uid,
+            mutates: self.mutates,
+        };
+        question.verdict(&answer).map_err(|why| format!("received invalid webhook response: {why}"))
+    }
+
+    /// With the URL, as Go says it.
+    fn failure(&self, error: &CallError) -> String {
+        const BEGINNING: &str = "failed to call webhook: ";
+        let url = match &self.callee.place {
+            Place::Url(url) => url.clone(),
+            Place::Service { namespace, name, port, path } => {
+                format!("https://{name}.{namespace}.svc:{port}{path}")
+            }
+        };
+        format!("{BEGINNING}Post {url:?}: {}", error.to_string().trim_start_matches(BEGINNING))
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AdmissionReview<'a> {
+    kind: &'a str,
+    api_version: &'a str,
+    request: Request<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Request<'a> {
+    uid: &'a str,
+    #[serde(flatten)]
+    rest: &'a Value,
+    object: &'a Value,
+    old_object: &'a Value,
+}
+
+/// Refuses a configuration with a new match condition that does not compile.
+#[derive(Debug)]
+pub struct WebhookConditions;
+
+impl Validating for WebhookConditions {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let is_one = [MUTATING, VALIDATING].contains(review.resource.stored_as());
+            if !is_one || review.operation == Operation::Delete {
+                return Ok(());
+            }
+            let (mut new, old) = (conditions(object), review.old.map(conditions));
+            new.retain(|(_, text)| !old.iter().flatten().any(|(_, known)| known == text));
+            if new.is_empty() {
+                return Ok(());
+            }
+            let texts: Vec<String> = new.iter().map(|(_, text)| text.clone()).collect();
+            let checked = review.pipeline.outside().expressions.check(&texts, &CONDITION_VARIABLES);
+            let mut causes = Vec::new();
+            for ((field, text), why) in
+                new.into_iter().zip(checked.await.map_err(Status::internal)?)
+            {
+                let Some(why) = why else { continue };
+                let why = why.trim_start_matches("compilation failed: ");
+                let message = format!("Invalid value: {text:?}: compilation failed: {why}");
+                causes.push(Cause { reason: CauseReason::Invalid, field, message });
+            }
+            if causes.is_empty() {
+                return Ok(());
+            }
+            Err(Status::invalid(&review.resource.kind, object::name(object), &causes))
+        })
+    }
+}
+
+/// The expressions of a configuration, each behind its field.
+fn conditions(configuration: &Value) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for (hook, webhook) in object::list_at(configuration, &["webhooks"]).iter().enumerate() {
+        for (index, condition) in object::list_at(webhook, &["matchConditions"]).iter().enumerate()
+        {
+            let field = format!("webhooks[{hook}].matchConditions[{index}].expression");
+            found.push((field, condition["expression"].as_str().unwrap_or_default().to_owned()));
+        }
+    }
+    found
+}

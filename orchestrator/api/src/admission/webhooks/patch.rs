@@ -1,0 +1,108 @@
+//! The patch of a webhook, applied step by step: a few copies of all would fill the memory, and a few moves the stack.
+
+use json_patch::{AddOperation, Patch, PatchOperation};
+use serde_json::Value;
+
+/// As for the patches of clients in Kubernetes.
+const MOST_STEPS: usize = 10_000;
+/// What may be copied and moved: more than a whole object, as [`measure`] counts.
+const CARRIED_BYTES: usize = 8 * 1024 * 1024;
+/// What is stored can be read again, also inside of a list: 128 levels are.
+const MOST_LEVELS: usize = 100;
+
+/// What a patch makes of an object; the error goes on a sentence about the webhook.
+pub(super) fn apply(object: &Value, patch: Patch) -> Result<Value, String> {
+    if object.is_null() {
+        return Err(
+            "attempted to modify the object, which is not supported for this operation".into()
+        );
+    }
+    if patch.0.len() > MOST_STEPS {
+        return Err(format!("returned a patch of more than {MOST_STEPS} operations"));
+    }
+    let (mut object, mut carried) = (object.clone(), 0);
+    for step in patch.0 {
+        let step = lenient(step, &object);
+        let (put, is_carried) = match &step {
+            PatchOperation::Add(step) => (Some(&step.value), false),
+            PatchOperation::Replace(step) => (Some(&step.value), false),
+            PatchOperation::Copy(step) => (object.pointer(step.from.as_str()), true),
+            PatchOperation::Move(step) => (object.pointer(step.from.as_str()), true),
+            PatchOperation::Remove(_) | PatchOperation::Test(_) => (None, false),
+        };
+        let (bytes, levels) = put.map(measure).unwrap_or_default();
+        carried += if is_carried { bytes } else { 0 };
+        let path = step.path().as_str();
+        if carried > CARRIED_BYTES || levels + path.matches('/').count() > MOST_LEVELS {
+            return Err("returned a patch that makes the object too large or too deep".into());
+        }
+        json_patch::patch(&mut object, std::slice::from_ref(&step)).map_err(|error| {
+            format!("returned a patch that does not apply: {path:.256}: {}", error.kind)
+        })?;
+    }
+    Ok(object)
+}
+
+/// Kubernetes replaces a field that is not there, and webhooks rely on it.
+fn lenient(step: PatchOperation, object: &Value) -> PatchOperation {
+    let is_field = |path: &str| {
+        let above = path.rsplit_once('/').and_then(|(above, _)| object.pointer(above));
+        above.is_some_and(Value::is_object)
+    };
+    match step {
+        PatchOperation::Replace(it) if is_field(it.path.as_str()) => {
+            PatchOperation::Add(AddOperation { path: it.path, value: it.value })
+        }
+        step => step,
+    }
+}
+
+/// About how much memory a value takes, and how many levels it has.
+fn measure(value: &Value) -> (usize, usize) {
+    let with = |(bytes, levels): (usize, usize), (name, part): (usize, &Value)| {
+        let (more, below) = measure(part);
+        (bytes + name + more, levels.max(below + 1))
+    };
+    let own = size_of::<Value>();
+    match value {
+        Value::Array(items) => items.iter().map(|item| (0, item)).fold((own, 1), with),
+        Value::Object(map) => {
+            map.iter().map(|(name, it)| (own + name.len(), it)).fold((own, 1), with)
+        }
+        other => (own + other.as_str().map_or(0, str::len), 0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn patched(steps: Vec<Value>) -> Result<Value, String> {
+        apply(&json!({"a": {"b": [1]}}), serde_json::from_value(steps.into()).expect("a patch"))
+    }
+
+    #[test]
+    fn a_field_that_is_not_there_is_replaced_and_an_item_is_not() {
+        let replace =
+            |path: &str| patched(vec![json!({"op": "replace", "path": path, "value": 2})]);
+        assert_eq!(replace("/a/c"), Ok(json!({"a": {"b": [1], "c": 2}})));
+        assert_eq!(replace("/a/b/0"), Ok(json!({"a": {"b": [2]}})));
+        assert!(replace("/a/b/1").is_err() && replace("/c/d").is_err());
+    }
+
+    #[test]
+    fn a_short_patch_makes_nothing_huge_or_deep() {
+        let doubling =
+            (0..64).map(|it| json!({"op": "copy", "from": "/a", "path": format!("/a/{it}")}));
+        let burying = [
+            json!({"op": "add", "path": "/c", "value": {}}),
+            json!({"op": "move", "from": "/a", "path": "/c/a"}),
+            json!({"op": "move", "from": "/c", "path": "/a"}),
+        ];
+        for steps in [doubling.collect(), burying.into_iter().cycle().take(9000).collect()] {
+            assert!(patched(steps).is_err_and(|why| why.contains("too large or too deep")));
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! In which order the stages of admission are asked.
+
+use podium_store::View;
+use podium_types::Resource;
+use serde_json::Value;
+
+use super::{Pipeline, Target, WriteOptions};
+use crate::admission::matching::Rounds;
+use crate::admission::{Configured, Operation, Options, Review, Warnings, is_exempt};
+use crate::auth::User;
+use crate::seams;
+use crate::status::Status;
+
+impl Pipeline {
+    /// The same without webhooks and policies: for what has to be there before any of them can be.
+    #[must_use]
+    pub(crate) fn unhindered(&self) -> Self {
+        let mut pipeline = self.clone();
+        pipeline.admission.configured.clear();
+        pipeline
+    }
+
+    /// A name for one question to a server of others.
+    pub(crate) fn new_uid(&self) -> String {
+        seams::uid(self.ids.random())
+    }
+
+    /// Lets all stages change an object. Gives whether one did that users have configured.
+    pub(super) async fn mutate(
+        &self,
+        review: Review<'_>,
+        object: &mut Value,
+    ) -> Result<bool, Status> {
+        let mut rounds = Rounds::default();
+        loop {
+            // They know objects that are stored, on their way into the store.
+            if review.operation == Operation::Update || review.is_creation() {
+                for stage in &self.admission.mutating {
+                    stage.admit(review, object).await?;
+                }
+            }
+            for stage in self.configured(review) {
+                stage.mutate(review, object, &mut rounds).await?;
+            }
+            if !rounds.goes_on() {
+                return Ok(rounds.has_changed());
+            }
+        }
+    }
+
+    /// Lets all stages refuse an object.
+    pub(super) async fn admit(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+        self.admit_built_in(review, object).await?;
+        self.admit_configured(review, object).await
+    }
+
+    pub(super) async fn admit_built_in(
+        &self,
+        review: Review<'_>,
+        object: &Value,
+    ) -> Result<(), Status> {
+        for stage in &self.admission.validating {
+            stage.admit(review, object).await?;
+        }
+        Ok(())
+    }
+
+    async fn admit_configured(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+        for stage in self.configured(review) {
+            stage.validate(review, object).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks webhooks and policies about what is done with an object and is not stored: a Binding or an Eviction with the options of its
+    /// request, or a connection with none. Gives what the client is to hear.
+    ///
+    /// # Errors
+    /// Their refusal.
+    pub(crate) async fn admit_action(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        object: &mut Value,
+        options: Option<&WriteOptions>,
+    ) -> Result<Vec<String>, Status> {
+        let (state, warnings) = (self.view_or_last().await?, Warnings::default());
+        let review = Review {
+            user,
+            operation: if options.is_some() { Operation::Create } else { Operation::Connect },
+            resource: &target.resource,
+            subresource: target.part_name(),
+            namespace: target.namespace,
+            name: target.name,
+            old: None,
+            options: options.map_or(Options::None, Options::Write),
+            state: &state,
+            now: self.now(),
+            dry_run: options.is_some_and(|options| options.dry_run),
+            warnings: &warnings,
+            pipeline: self,
+        };
+        self.mutate(review, object).await?;
+        self.admit_configured(review, object).await?;
+        Ok(warnings.take())
+    }
+
+    /// Whether new objects of a resource may have to wait for something outside.
+    pub(super) fn may_be_held_up(&self, state: &View, resource: &Resource) -> bool {
+        self.admission.configured.iter().any(|stage| stage.may_hold_up(state, resource))
+    }
+
+    fn configured(&self, review: Review<'_>) -> &[std::sync::Arc<dyn Configured>] {
+        if is_exempt(review) { &[] } else { &self.admission.configured }
+    }
+}

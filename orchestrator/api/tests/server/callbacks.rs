@@ -1,0 +1,182 @@
+//! Whom the API calls, how it knows who they are, and what their answers may cost.
+
+use std::time::Duration;
+
+use podium_api::callbacks::{CallError, Callee, Manners, Patience, Place};
+use tokio::net::TcpStream;
+
+use super::*;
+use crate::webhook::{Answer, Webhook};
+
+const PATIENCE: Patience = Patience { time: DEADLINE, answer_bytes: 1024 * 1024 };
+
+/// Pods whose ports are those of this machine; the machine of one that is called `dead` says nothing.
+pub(super) struct Here;
+
+impl PodStreams for Here {
+    fn logs<'a>(
+        &'a self,
+        pod: &'a Value,
+        options: LogOptions,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
+        NoPodStreams.logs(pod, options)
+    }
+
+    fn exec<'a>(
+        &'a self,
+        pod: &'a Value,
+        request: ExecRequest,
+    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
+        NoPodStreams.exec(pod, request)
+    }
+
+    fn attach<'a>(
+        &'a self,
+        pod: &'a Value,
+        request: ExecRequest,
+    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
+        NoPodStreams.attach(pod, request)
+    }
+
+    fn connect<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
+        NoPodStreams.connect(pod, port)
+    }
+
+    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(async move {
+            if object::name(pod) == "dead" {
+                std::future::pending::<()>().await;
+            }
+            let stream = TcpStream::connect(("127.0.0.1", port)).await;
+            let (reader, writer) = stream.map_err(Status::internal)?.into_split();
+            Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
+        })
+    }
+}
+
+/// Makes a Service of `default` with these pods, in which the webhook listens, and gives the `clientConfig` for it.
+pub(super) async fn serve(server: &Running, hook: &Webhook, name: &str, pods: &[&str]) -> Value {
+    const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
+    let service = json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 443}]}});
+    server.create("/api/v1/namespaces/default/services", &service).await;
+    let mut endpoints = Vec::new();
+    for (index, pod) in pods.iter().enumerate() {
+        let (path, address) = ("/api/v1/namespaces/default/pods", format!("10.0.0.{}", index + 1));
+        let spec = json!({"nodeName": pod, "containers": [{"name": "c", "image": "i"}]});
+        server.create(path, &json!({"metadata": {"name": pod}, "spec": spec})).await;
+        let status = json!({"status": {"podIP": address}}).to_string();
+        server.call("PATCH", &format!("{path}/{pod}/status"), &[MERGE], &status).await;
+        let target = json!({"kind": "Pod", "namespace": "default", "name": pod});
+        endpoints.push(json!({"addresses": [address], "targetRef": target}));
+    }
+    let slice = json!({
+        "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+        "addressType": "IPv4", "ports": [{"port": hook.port}], "endpoints": endpoints,
+    });
+    server.create("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", &slice).await;
+    let service = json!({"namespace": "default", "name": name, "path": "/ask"});
+    json!({"service": service, "caBundle": hook.client_config()["caBundle"]})
+}
+
+async fn post(server: &Running, callee: &Callee) -> Result<Value, String> {
+    let answer = server.pipeline.outside().callbacks.post(callee, "7".into(), PATIENCE).await;
+    answer.map(|body| serde_json::from_slice(&body).expect("JSON")).map_err(|it| it.to_string())
+}
+
+fn assert_fails(answer: Result<Value, String>, why: &str) {
+    assert!(answer.as_ref().is_err_and(|it| it.contains(why)), "{answer:?} for {why}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_is_believed_for_its_name_by_whom_it_is_said_to_be_known() {
+    let (server, hook) = (server().await, Webhook::start(Value::clone).await);
+    let callee = Callee::of(&hook.client_config());
+    assert_eq!(post(&server, &callee).await, Ok(json!(7)));
+    let stranger = Webhook::start(Value::clone).await.authority.clone().into_bytes();
+    for (authorities, why) in
+        [(stranger, "invalid peer"), (Vec::new(), "UnknownIssuer"), (b"no".to_vec(), "PEM")]
+    {
+        assert_fails(post(&server, &Callee { authorities, ..callee.clone() }).await, why);
+    }
+    let place = Place::Url(format!("https://localhost:{}", hook.port));
+    let misnamed = Callee { place, ..callee.clone() };
+    assert_fails(post(&server, &misnamed).await, "not valid for name");
+    assert_eq!(hook.calls(), 1);
+    let careless = Manners { trusts_anybody: true, ..Manners::default() };
+    let callbacks = &server.pipeline.outside().callbacks;
+    assert!(callbacks.connect(&misnamed, &careless, DEADLINE).await.is_ok());
+
+    for (last_year, expected) in [(4000, None), (2001, Some("Expired"))] {
+        let (mut params, key) = (Webhook::names(), rcgen::KeyPair::generate().expect("a key"));
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        let own = params.self_signed(&key).expect("a certificate");
+        let hook = Webhook::showing(&own, &key, own.pem(), Value::clone).await;
+        let answer = post(&server, &Callee::of(&hook.client_config())).await;
+        match expected {
+            None => assert_eq!(answer, Ok(json!(7)), "it is its own authority"),
+            Some(why) => assert_fails(answer, why),
+        }
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_is_used_again_and_one_that_was_closed_is_no_failure() {
+    let (server, hook) = (server().await, Webhook::start(Value::clone).await);
+    let callee = Callee::of(&hook.client_config());
+    for _ in 0..5 {
+        assert_eq!(post(&server, &callee).await, Ok(json!(7)));
+    }
+    assert_eq!(hook.connections(), 1);
+    for _ in 0..5 {
+        hook.hang_up();
+        assert_eq!(post(&server, &callee).await, Ok(json!(7)));
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answer_has_an_end_in_time_and_size_and_leads_nowhere_else() {
+    let hook = Webhook::start(|body: &Value| match body.as_str() {
+        Some("hang") => Answer::Held(Value::Null),
+        Some("flood") => Answer::Flood(100 << 20),
+        _ => Answer::Raw(307, ""),
+    });
+    let (server, hook) = (server().await, hook.await);
+    let (callee, short) = (Callee::of(&hook.client_config()), Duration::from_millis(100));
+    for (body, time, error) in [
+        ("\"hang\"", short, CallError::TooSlow(short)),
+        ("\"flood\"", DEADLINE, CallError::TooLarge(PATIENCE.answer_bytes)),
+        ("\"move\"", DEADLINE, CallError::Refused(307)),
+    ] {
+        let callbacks = &server.pipeline.outside().callbacks;
+        let answer = callbacks.post(&callee, body.into(), Patience { time, ..PATIENCE }).await;
+        assert_eq!(answer, Err(error));
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_is_called_in_a_ready_pod_that_answers() {
+    let (server, hook) = (Running::start(Arc::new(Here)).await, Webhook::start(Value::clone).await);
+    let callee = Callee::of(&serve(&server, &hook, "hook", &["dead", "alive"]).await);
+    for _ in 0..2 {
+        assert_eq!(post(&server, &callee).await, Ok(json!(7)));
+        hook.hang_up();
+    }
+    let other = Callee::of(&serve(&server, &hook, "other", &["third"]).await);
+    assert_fails(post(&server, &other).await, "not valid for name");
+
+    assert_eq!(post(&server, &callee).await, Ok(json!(7)));
+    let slice = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/hook";
+    server.call("DELETE", slice, &[], "").await;
+    assert_fails(post(&server, &callee).await, "no endpoints available for service \"hook\"");
+    server.call("DELETE", "/api/v1/namespaces/default/services/hook", &[], "").await;
+    assert_fails(post(&server, &callee).await, "service \"hook\" not found");
+    server.stop().await;
+}

@@ -1,0 +1,84 @@
+//! What a webhook that hangs costs the controllers: its own pods, and nothing else.
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::channel::{mpsc, oneshot};
+use futures::future::Shared;
+use futures::stream::StreamExt as _;
+use podium_api::callbacks::{CallError, Callbacks, Callee, Patience};
+use podium_types::GroupResource;
+
+use super::*;
+
+/// Says nothing until its time is over.
+struct Hanging {
+    called: mpsc::UnboundedSender<()>,
+    over: Shared<oneshot::Receiver<()>>,
+}
+
+impl Callbacks for Hanging {
+    fn post<'a>(
+        &'a self,
+        _: &'a Callee,
+        _: Bytes,
+        patience: Patience,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        self.called.unbounded_send(()).expect("somebody counts");
+        Box::pin(self.over.clone().map(move |_| Err(CallError::TooSlow(patience.time))))
+    }
+}
+
+async fn make(pipeline: &Pipeline, resource: GroupResource, namespace: &str, object: Value) {
+    let target = pipeline.collection(&resource, namespace).expect("served");
+    let (user, options) = (User::admin(), WriteOptions::default());
+    pipeline.create(&user, &target, object.into(), &options).await.expect("created");
+}
+
+fn replica_set(name: &str, replicas: usize, is_asked_about: bool) -> Value {
+    let labels = json!({"app": name, "asked": is_asked_about.to_string()});
+    let pod = json!({"containers": [{"name": "c", "image": "i"}]});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod});
+    let spec =
+        json!({"replicas": replicas, "selector": {"matchLabels": labels}, "template": template});
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
+#[test]
+fn a_webhook_that_hangs_holds_up_its_own_pods_and_no_controller() {
+    // More than the driver has under way at once.
+    const HELD: usize = 70;
+    let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+    let ((called, mut calls), (end, over)) = (mpsc::unbounded(), oneshot::channel());
+    let users = pipeline(&store).with_callbacks(Arc::new(Hanging { called, over: over.shared() }));
+    lead_during(&users, async {
+        put_under(&store, "/registry/core/serviceaccounts/default/", 1).await;
+        let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "1000"}}});
+        make(&users, resources::RESOURCE_QUOTAS, "default", quota).await;
+        let configuration = json!({"metadata": {"name": "hangs"}, "webhooks": [{
+            "name": "hangs.example.com", "clientConfig": {"url": "https://example.com"},
+            "sideEffects": "None", "admissionReviewVersions": ["v1"],
+            "rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["pods"]}],
+            "objectSelector": {"matchLabels": {"asked": "true"}},
+        }]});
+        make(&users, resources::MUTATING_WEBHOOK_CONFIGURATIONS, "", configuration).await;
+        for (number, replicas) in [100].into_iter().chain([1; HELD - 1]).enumerate() {
+            let held = replica_set(&format!("held-{number}"), replicas, true);
+            make(&users, resources::REPLICA_SETS, "default", held).await;
+        }
+        // The large one asks about four of its pods.
+        assert_eq!(calls.by_ref().take(HELD + 3).count().await, HELD + 3);
+
+        make(&users, resources::REPLICA_SETS, "default", replica_set("free", 30, false)).await;
+        put_under(&store, "/registry/core/pods/default/free-", 30).await;
+
+        end.send(()).expect("they wait");
+        let mut events =
+            store.watch("/registry/core/events/default/held-0", Revision::ZERO).expect("all");
+        let event = events.next().await.expect("an event").record.clone().expect("a record");
+        let event: Value = serde_json::from_slice(&event.value).expect("JSON");
+        assert_eq!(event["reason"], "FailedCreate");
+        let message = event["message"].as_str().expect("a message");
+        assert!(message.contains("failed calling webhook \"hangs.example.com\""), "{message}");
+        assert!(calls.next().now_or_never().is_none(), "none is tried again before its delay");
+    });
+}

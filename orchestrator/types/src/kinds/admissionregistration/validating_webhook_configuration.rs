@@ -1,0 +1,182 @@
+//! ValidatingWebhookConfiguration: servers that may refuse a request. Those that may change it have the same rules, and one more.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::matching;
+use crate::resource::{Definition, Rules, Scope};
+use crate::schema::{Mark, by};
+use crate::table::{AGE, Column, NAME, integer, name, since_creation};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, defaults, names, object};
+
+/// `validatingwebhookconfigurations.admissionregistration.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("admissionregistration.k8s.io", "validatingwebhookconfigurations");
+
+/// The versions of AdmissionReview that are spoken. They differ in nothing but their names.
+pub const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
+
+const KIND: &str = "ValidatingWebhookConfiguration";
+const MERGE: &[Mark] =
+    &[(KIND, "webhooks", by("name")), ("ValidatingWebhook", "matchConditions", by("name"))];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Webhooks { mutate: false }.definition(RESOURCE, KIND, MERGE)
+}
+
+/// The rules of both kinds.
+pub(super) struct Webhooks {
+    pub(super) mutate: bool,
+}
+
+impl Webhooks {
+    pub(super) fn definition(
+        self,
+        resource: GroupResource,
+        kind: &'static str,
+        merge_marks: &'static [Mark],
+    ) -> Definition {
+        let mut definition = Definition::new(resource, kind, self);
+        definition.names.categories = vec!["api-extensions".into()];
+        Definition { scope: Scope::Cluster, counts_generations: true, merge_marks, ..definition }
+    }
+}
+
+impl Rules for Webhooks {
+    fn set_defaults(&self, object: &mut Value) {
+        for webhook in defaults::each(object::map_of(object), "webhooks") {
+            matching::set_defaults(webhook, &["rules"]);
+            matching::set_client_defaults(webhook);
+            defaults::text(webhook, "failurePolicy", "Fail");
+            defaults::absent(webhook, "timeoutSeconds", 10);
+            if self.mutate {
+                defaults::text(webhook, "reinvocationPolicy", "Never");
+            }
+        }
+    }
+
+    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+        new["webhooks"] != old["webhooks"]
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (list, mut seen) = (Path::Root.child("webhooks"), BTreeSet::new());
+        for (index, webhook) in items(object, "webhooks").iter().enumerate() {
+            let (path, name) = (list.index(index), text(webhook, "name"));
+            report.name(&path.child("name"), &webhook["name"], fully_qualified);
+            if !name.is_empty() && !seen.insert(name) {
+                report.duplicate(&path.child("name"), name);
+            }
+            matching::validate(report, &path, webhook, &["rules"]);
+            matching::conditions(report, &path, webhook);
+            matching::client_config(report, &path, webhook);
+            manners(report, &path, webhook);
+            review_versions(report, &path.child("admissionReviewVersions"), webhook);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, integer("Webhooks", "How many it names."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        vec![name(object), items(object, "webhooks").len().into(), since_creation(object, now)]
+    }
+}
+
+fn fully_qualified(name: &str) -> Vec<String> {
+    let mut reasons = names::dns_subdomain(name);
+    if name.split('.').count() < 3 {
+        reasons.push("should be a domain with at least three segments separated by dots".into());
+    }
+    reasons
+}
+
+fn manners(report: &mut Report, path: &Path<'_>, webhook: &Value) {
+    for (field, supported) in [
+        ("failurePolicy", ["Fail", "Ignore"]),
+        ("reinvocationPolicy", ["IfNeeded", "Never"]),
+        ("sideEffects", ["None", "NoneOnDryRun"]),
+    ] {
+        report.one_of(&path.child(field), &webhook[field], &supported);
+    }
+    if webhook["sideEffects"].is_null() {
+        report.required(&path.child("sideEffects"), "must specify one of None, NoneOnDryRun");
+    }
+    if let Some(seconds) = webhook["timeoutSeconds"].as_i64().filter(|it| !(1..=30).contains(it)) {
+        let detail = "the timeout value must be between 1 and 30 seconds";
+        report.invalid(&path.child("timeoutSeconds"), seconds, detail);
+    }
+}
+
+fn review_versions(report: &mut Report, path: &Path<'_>, webhook: &Value) {
+    let (versions, known) = (items(webhook, "admissionReviewVersions"), REVIEW_VERSIONS.join(", "));
+    if versions.is_empty() {
+        return report.required(path, &format!("must specify one of {known}"));
+    }
+    let mut seen = BTreeSet::new();
+    for (index, version) in versions.iter().filter_map(Value::as_str).enumerate() {
+        report.reasons(&path.index(index), version, names::dns_1035_label(version));
+        if !seen.insert(version) {
+            report.invalid(&path.index(index), version, "duplicate version");
+        }
+    }
+    if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
+        report.invalid(path, versions.to_vec(), &format!("must include at least one of {known}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::validation;
+
+    /// Where a webhook is wrong that says this, and else the least that it can.
+    fn wrong(said: &Value) -> Vec<String> {
+        let mut webhook = json!({
+            "name": "a.example.com", "clientConfig": {"url": "https://example.com/a"},
+            "sideEffects": "None", "admissionReviewVersions": ["v2", "v1"],
+        });
+        object::map_of(&mut webhook).extend(said.as_object().cloned().unwrap_or_default());
+        let mut object = json!({"metadata": {"name": "c"}, "webhooks": [webhook]});
+        let definition = definition();
+        definition.rules.set_defaults(&mut object);
+        let causes = validation::create(&definition, &object);
+        causes.iter().map(|cause| cause.field.replace("webhooks[0].", "")).collect()
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_webhook_is_named() {
+        let rule = |resources: Value| json!({"rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"], "resources": resources}]});
+        let url = |url: &str| json!({"clientConfig": {"url": url}});
+        let path = |path: &str| json!({"clientConfig": {"service": {"namespace": "n", "name": "s", "path": path}}});
+        let condition = json!({"name": "c", "expression": "true"});
+        for (said, field) in [
+            (json!({}), ""),
+            (rule(json!(["*", "pods/status"])), ""),
+            (path("/a/b.c/"), ""),
+            (json!({"name": "example.com"}), "name"),
+            (json!({"sideEffects": "Some"}), "sideEffects"),
+            (json!({"sideEffects": null}), "sideEffects"),
+            (json!({"timeoutSeconds": 31}), "timeoutSeconds"),
+            (json!({"admissionReviewVersions": ["v2"]}), "admissionReviewVersions"),
+            (json!({"matchConditions": [condition, condition]}), "matchConditions[1].name"),
+            (json!({"clientConfig": {}}), "clientConfig"),
+            (url("http://example.com"), "clientConfig.url"),
+            (url("https://me@example.com"), "clientConfig.url"),
+            (url("https://example.com/?a"), "clientConfig.url"),
+            (path("a"), "clientConfig.service.path"),
+            (path("/a//b"), "clientConfig.service.path"),
+            (rule(json!([])), "rules[0].resources"),
+            (rule(json!(["*", "pods"])), "rules[0].resources"),
+            (rule(json!(["pods/*", "pods/log"])), "rules[0].resources[1]"),
+        ] {
+            assert_eq!(wrong(&said).join(" "), field, "{said}");
+        }
+    }
+}
