@@ -326,6 +326,8 @@ impl Parts {
         let (close, closed) = watch::channel(false);
         let server = match &self.voter {
             Some(voter) => {
+                let streams = self.all_pods(streams);
+                voter.https.reach_pods_by(Arc::clone(&streams));
                 self.start_leading(voter, Arc::clone(&board), self.machines(Arc::clone(&machine)));
                 self.start_server(voter, (streams, machine), board, closed).await?
             }
@@ -345,6 +347,12 @@ impl Parts {
             voter.store.shutdown().await;
         }
         Ok(())
+    }
+
+    /// The streams of the pods of all nodes.
+    fn all_pods(&self, local: Arc<dyn PodStreams>) -> Arc<dyn PodStreams> {
+        let (peers, directory) = (Arc::clone(&self.cluster.peers), self.directory.clone());
+        Arc::new(PodStreamProxy { name: self.name.clone(), local, peers, directory })
     }
 
     /// Leads whenever this member does.
@@ -543,7 +551,7 @@ impl Parts {
     async fn start_server(
         &self,
         voter: &VoterParts,
-        (local, machine): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>),
+        (streams, machine): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>),
         board: Arc<Board>,
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
@@ -561,12 +569,6 @@ impl Parts {
             parameter: podium_init::authority::NONCE_PARAMETER,
             answer: Box::new(move |nonce| prover.answer(nonce)),
         };
-        let streams = Arc::new(PodStreamProxy {
-            name: self.name.clone(),
-            local,
-            peers: Arc::clone(&self.cluster.peers),
-            directory: self.directory.clone(),
-        });
         let pipeline = voter.pipeline.clone().with_beats(board);
         let server = Server::with_open_path(pipeline, streams, Some(authority));
         server.recover_by(Arc::new(Recoverer {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use podium_api::Pipeline;
+use podium_api::callbacks::Https;
 use podium_api::client::Enrolment;
 use podium_api::client::{SharedClient, Voter};
 use podium_api::seams::{Clock, SystemIds};
@@ -43,6 +44,8 @@ pub(super) struct Membership {
 pub(super) struct VoterParts {
     pub(super) store: Arc<Store<TokioRuntime>>,
     pub(super) pipeline: Pipeline,
+    /// How the pipeline calls servers of others.
+    pub(super) https: Arc<Https>,
     pub(super) authority: Arc<Authority>,
     pub(super) anew: Anew,
 }
@@ -63,9 +66,12 @@ pub(super) async fn voter(
     let store = Arc::clone(&cluster.store);
     let state: Arc<dyn StoreHandle> = store.clone();
     let (clock, ids) = (Arc::clone(clock), Arc::new(SystemIds));
+    let own_authorities = config.machine.certificates.clone().unwrap_or_default();
+    let https = Arc::new(Https::new(Arc::clone(&state)).trusting(own_authorities));
     let expressions = podium_cel::Pool::new(&[podium_cel::ROLE], podium_cel::Limits::default());
     let pipeline = Pipeline::new(Arc::clone(&state), clock, ids, pipeline_config(config)?)
         .with_expressions(Arc::new(expressions))
+        .with_callbacks(https.clone())
         .with_leaders(cluster.former.clone());
     let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
@@ -95,7 +101,7 @@ pub(super) async fn voter(
         held.send_replace(Some(seating.hold(&member, &others, place).await));
     });
     let authority_pem = authority.pem().to_owned();
-    let voter = Some(VoterParts { store, pipeline, authority, anew });
+    let voter = Some(VoterParts { store, pipeline, https, authority, anew });
     Ok(Membership { state, mirror: None, client, authority_pem, directory, voter, node_pods })
 }
 
