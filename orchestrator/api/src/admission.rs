@@ -14,6 +14,7 @@ mod node_limits;
 mod node_restriction;
 mod pod_certificates;
 pub mod pod_security;
+mod policies;
 mod priority;
 mod runtime_class;
 mod service_account;
@@ -46,6 +47,7 @@ pub use node_limits::NodeLimits;
 pub use node_restriction::NodeRestriction;
 pub use pod_certificates::PodCertificates;
 pub use pod_security::PodSecurity;
+pub use policies::{Policies, WrittenPolicies};
 pub use priority::Priority;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
@@ -245,9 +247,10 @@ impl Admission {
                 Arc::new(TrustBundles),
                 Arc::new(PodCertificates),
                 Arc::new(WebhookConditions),
+                Arc::new(WrittenPolicies),
                 Arc::new(PodSecurity::new(pods)),
             ],
-            configured: vec![Arc::new(Webhooks::default())],
+            configured: vec![Arc::new(Policies::default()), Arc::new(Webhooks::default())],
         }
     }
 }

@@ -23,7 +23,7 @@ pub use managers::{Author, Managers};
 pub use strategic::apply as apply_strategic;
 
 pub(crate) use compare::differ;
-pub(crate) use merge::duplicate;
+pub(crate) use merge::{added, duplicate};
 
 /// A patch, by the language it is in.
 #[derive(Debug, Clone, PartialEq)]

@@ -22,6 +22,8 @@ use world::{World, told};
 
 #[path = "pipeline/addresses.rs"]
 mod addresses;
+#[path = "pipeline/admission_policies.rs"]
+mod admission_policies;
 #[path = "pipeline/allocation.rs"]
 mod allocation;
 #[path = "pipeline/apply.rs"]

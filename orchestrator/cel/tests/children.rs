@@ -44,7 +44,7 @@ async fn an_expression_that_never_ends_is_stopped_and_the_next_one_works() {
 #[tokio::test]
 async fn expressions_that_never_end_hold_up_no_others() {
     let long = Duration::from_secs(600);
-    let pool = cel::pool(Limits { processor_time: long, patience: long, ..Limits::default() });
+    let pool = cel::pool(Limits { processor_time: long, ..Limits::default() });
     let endless = join_all((0..20).map(|_| value(&pool, ENDLESS)));
     let honest = async {
         for number in 0..200 {

@@ -79,7 +79,11 @@ kinds! {
         POD_CERTIFICATE_REQUESTS = pod_certificate_request: certificates::v1::PodCertificateRequest;
     }
     admissionregistration with matching {
+        MUTATING_ADMISSION_POLICIES = mutating_admission_policy: admissionregistration::v1::MutatingAdmissionPolicy;
+        MUTATING_ADMISSION_POLICY_BINDINGS = mutating_admission_policy_binding: admissionregistration::v1::MutatingAdmissionPolicyBinding;
         MUTATING_WEBHOOK_CONFIGURATIONS = mutating_webhook_configuration: admissionregistration::v1::MutatingWebhookConfiguration;
+        VALIDATING_ADMISSION_POLICIES = validating_admission_policy: admissionregistration::v1::ValidatingAdmissionPolicy;
+        VALIDATING_ADMISSION_POLICY_BINDINGS = validating_admission_policy_binding: admissionregistration::v1::ValidatingAdmissionPolicyBinding;
         VALIDATING_WEBHOOK_CONFIGURATIONS = validating_webhook_configuration: admissionregistration::v1::ValidatingWebhookConfiguration;
     }
     apiextensions {

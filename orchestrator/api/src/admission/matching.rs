@@ -19,6 +19,7 @@ use super::{Operation, Review};
 use rule::Rule;
 
 pub use rounds::Rounds;
+pub(super) use seen::all_met;
 pub use seen::{CONDITION_VARIABLES, Seen, convert};
 
 /// Rules and selectors, read once.

@@ -8,7 +8,7 @@
 //! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::callbacks`]).
 
 mod answer;
-mod patch;
+pub(super) mod patch;
 
 use std::sync::Arc;
 use std::time::Duration;

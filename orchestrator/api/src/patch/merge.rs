@@ -41,6 +41,36 @@ pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
     }
 }
 
+/// An object with what a policy says of it. A policy knows too little of an object to replace a list or map that has no parts.
+pub(crate) fn added(kind: &Kind, live: &Value, said: &Value) -> Result<Value, String> {
+    let root = Cursor::root(&kind.schema);
+    if let Some(way) = find_replaced(root, live, said) {
+        return Err(format!("may not mutate atomic arrays, maps or structs: {way}"));
+    }
+    duplicate(kind, said).map_or_else(|| Ok(merge(root, live, said)), Err)
+}
+
+fn find_replaced(place: Cursor<'_>, live: &Value, said: &Value) -> Option<String> {
+    match (place.parts(), live, said) {
+        (parts @ (Parts::Fields | Parts::Entries | Parts::Any), _, Value::Object(said)) => {
+            said.iter().find_map(|(name, said)| {
+                let below = if parts == Parts::Any { place } else { place.field(name)? };
+                Some(format!(".{name}{}", find_replaced(below, live.get(name)?, said)?))
+            })
+        }
+        (Parts::Items(keys), Value::Array(live), Value::Array(said)) => {
+            let live: BTreeMap<_, _> = live.iter().map(|it| (step::item(keys, it), it)).collect();
+            said.iter().find_map(|said| {
+                let step = step::item(keys, said);
+                let below = find_replaced(place.item()?, live.get(&step)?, said)?;
+                Some(format!("{}{below}", step::shown(&step)))
+            })
+        }
+        (Parts::Values, ..) => None,
+        _ => ((live.is_array() || live.is_object()) && live != said).then(String::new),
+    }
+}
+
 /// The items of two lists: what is said in its own order, and the others in theirs, each before the next item of both lists that it
 /// stood before.
 fn woven(

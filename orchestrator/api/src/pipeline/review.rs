@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use podium_types::resource::{Definition, Plain, Question};
 use podium_types::schema::{Decoded, Schema};
 use podium_types::{GroupResource, Kind, Resource, object};
 use serde_json::{Value, json};
 
 use super::{Input, Pipeline, Target, WriteOptions, Written, decode};
+use crate::admission::Review;
 use crate::auth::{Attributes, Decision, Subject, User};
+use crate::expressions::Access;
 use crate::status::Status;
 
 impl Pipeline {
@@ -93,6 +96,19 @@ impl Pipeline {
             GroupResource { group: group.to_owned().into(), resource: name.to_owned().into() };
         let kind = Kind::new(group.to_owned(), "", "", Schema::custom(String::new(), Value::Null));
         Resource::all_of(&Arc::new(Definition::of(names, kind, Plain))).remove(0)
+    }
+}
+
+impl Access for Review<'_> {
+    fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value> {
+        Box::pin(async move {
+            let groups = object::list_at(spec, &["groups"]).iter().filter_map(Value::as_str);
+            let other = spec["user"].as_str();
+            let other = other.map(|name| User::authenticated(name, groups.map(str::to_owned)));
+            let user = other.as_ref().unwrap_or(self.user);
+            let status = self.pipeline.access(user, spec, &self.resource.kind).await;
+            status.unwrap_or_else(|why| json!({"allowed": false, "evaluationError": why.message}))
+        })
     }
 }
 

@@ -53,6 +53,18 @@ fn example(resource: &str) -> Value {
         "ipaddresses" => json!({"spec": {"parentRef": {"resource": "gateways", "name": "g"}}}),
         "limitranges" => json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}}),
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => json!({}),
+        "mutatingadmissionpolicies" => json!({"spec": {
+            "matchConstraints": example("validatingadmissionpolicies")["spec"]["matchConstraints"], "reinvocationPolicy": "Never",
+            "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}}],
+        }}),
+        "mutatingadmissionpolicybindings" => json!({"spec": {"policyName": "none"}}),
+        "validatingadmissionpolicies" => json!({"spec": {
+            "matchConstraints": {"resourceRules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}]},
+            "validations": [{"expression": "true"}],
+        }}),
+        "validatingadmissionpolicybindings" => {
+            json!({"spec": {"policyName": "none", "validationActions": ["Deny"]}})
+        }
         "poddisruptionbudgets" => json!({"spec": {"minAvailable": 1}}),
         "pods" => json!({"spec": pod}),
         "podtemplates" => json!({"template": template}),

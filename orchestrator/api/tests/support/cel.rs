@@ -1,6 +1,7 @@
 //! Real CEL for tests. The children are the test's own program, told to run the one test below.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use podium_api::expressions::{Evaluation, Expressions as _};
 use podium_cel::{Limits, Pool};
@@ -17,6 +18,8 @@ pub fn pool(limits: Limits) -> Pool {
     }
     let (_, module) = module_path!().split_once("::").expect("a module of a test");
     let test = format!("{module}::expressions_are_run_by_a_child_of_this_program");
+    // On a busy machine a child may wait long for its seconds of a processor.
+    let limits = Limits { patience: Duration::from_secs(600), ..limits };
     Pool::new(&["--exact", "--", &test, AS_CHILD], limits)
 }
 

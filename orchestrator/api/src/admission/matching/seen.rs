@@ -15,7 +15,7 @@ use crate::pipeline::{Pipeline, Served, decode, scale};
 use crate::status::Status;
 
 /// What the match conditions of a webhook can see.
-pub const CONDITION_VARIABLES: [&str; 3] = ["object", "oldObject", "request"];
+pub const CONDITION_VARIABLES: [&str; 4] = ["object", "oldObject", "request", "authorizer"];
 /// What is the server's to say, whatever is made of it.
 const KEPT: [&str; 7] = [
     "uid",
@@ -83,7 +83,7 @@ impl Seen {
         Ok(Self { resource, object, old, request })
     }
 
-    /// The [`CONDITION_VARIABLES`], for expressions.
+    /// The [`CONDITION_VARIABLES`] that are values, for expressions.
     #[must_use]
     pub fn bindings(&self) -> Map<String, Value> {
         let values = [&self.object, &self.old, &self.request].map(Value::clone);
@@ -101,18 +101,8 @@ impl Seen {
         let text = |it: &Value| it["expression"].as_str().unwrap_or_default().to_owned();
         let expressions = conditions.iter().map(text).collect();
         let asked = Evaluation { bindings: self.bindings(), expressions, ..Evaluation::default() };
-        let values = review.pipeline.outside().expressions.evaluate(&asked).await;
-        let mut met = Ok(true);
-        for (expression, value) in asked.expressions.iter().zip(values.map_err(|it| it.0)?) {
-            let why = match value {
-                Ok(Value::Bool(false)) => return Ok(false),
-                Ok(Value::Bool(true)) => continue,
-                Ok(_) => "must evaluate to bool".to_owned(),
-                Err(why) => why,
-            };
-            met = met.and(Err(format!("expression '{expression}' resulted in error: {why}")));
-        }
-        met
+        let values = review.pipeline.outside().expressions.evaluate_with(&asked, &review).await;
+        all_met(&asked.expressions, values.map_err(|it| it.0)?)
     }
 
     /// Takes what somebody has made of [`Seen::object`] for the object of the stage: without fields that its kind does not have, and
@@ -180,6 +170,24 @@ impl Seen {
             None => Ok(()),
         }
     }
+}
+
+/// What the values of conditions come to.
+pub(in crate::admission) fn all_met(
+    expressions: &[String],
+    values: Vec<Result<Value, String>>,
+) -> Result<bool, String> {
+    let mut met = Ok(true);
+    for (expression, value) in expressions.iter().zip(values) {
+        let why = match value {
+            Ok(Value::Bool(false)) => return Ok(false),
+            Ok(Value::Bool(true)) => continue,
+            Ok(_) => "must evaluate to bool".to_owned(),
+            Err(why) => why,
+        };
+        met = met.and(Err(format!("expression '{expression}' resulted in error: {why}")));
+    }
+    met
 }
 
 /// The version in which stages are given the objects of a resource.

@@ -12,7 +12,16 @@ const MOST_LEVELS: usize = 100;
 
 /// What a patch makes of an object; the error goes on a sentence about the webhook.
 pub(super) fn apply(object: &Value, patch: Patch) -> Result<Value, String> {
-    if object.is_null() {
+    run(object, patch, false)
+}
+
+/// The same for a policy, whose patch changes nothing if a `test` of it fails.
+pub(in crate::admission) fn apply_if(object: &Value, patch: Patch) -> Result<Value, String> {
+    run(object, patch, true)
+}
+
+fn run(before: &Value, patch: Patch, tests_may_fail: bool) -> Result<Value, String> {
+    if before.is_null() {
         return Err(
             "attempted to modify the object, which is not supported for this operation".into()
         );
@@ -20,7 +29,7 @@ pub(super) fn apply(object: &Value, patch: Patch) -> Result<Value, String> {
     if patch.0.len() > MOST_STEPS {
         return Err(format!("returned a patch of more than {MOST_STEPS} operations"));
     }
-    let (mut object, mut carried) = (object.clone(), 0);
+    let (mut object, mut carried) = (before.clone(), 0);
     for step in patch.0 {
         let step = lenient(step, &object);
         let (put, is_carried) = match &step {
@@ -36,7 +45,11 @@ pub(super) fn apply(object: &Value, patch: Patch) -> Result<Value, String> {
         if carried > CARRIED_BYTES || levels + path.matches('/').count() > MOST_LEVELS {
             return Err("returned a patch that makes the object too large or too deep".into());
         }
-        json_patch::patch(&mut object, std::slice::from_ref(&step)).map_err(|error| {
+        let done = json_patch::patch(&mut object, std::slice::from_ref(&step));
+        if tests_may_fail && done.is_err() && matches!(step, PatchOperation::Test(_)) {
+            return Ok(before.clone());
+        }
+        done.map_err(|error| {
             format!("returned a patch that does not apply: {path:.256}: {}", error.kind)
         })?;
     }

@@ -1,0 +1,204 @@
+//! Admission policies: expressions that change or refuse what a request is about (KEP-3488, KEP-3962).
+//!
+//! ```text
+//!  policy + binding ── both match ──► for each parameter ── conditions ──► mutations, or validations
+//! ```
+//!
+//! Policies are asked in the order of their names, and see the cluster as the request does: one counts from the write behind
+//! its own. Whatever goes wrong in one is for its failure policy.
+
+mod mutation;
+mod parameters;
+mod validation;
+mod written;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use podium_store::{Record, View};
+use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey, Resource, object};
+use serde_json::Value;
+
+use super::matching::{Criteria, Rounds, Seen, all_met, namespace_of};
+use super::{Configured, Operation, Review};
+use crate::expressions::Evaluation;
+use crate::memory::Memory;
+use crate::status::Status;
+
+pub use written::WrittenPolicies;
+
+/// The resources of policies and of their bindings.
+type Kinds = (GroupResource, GroupResource);
+const MUTATING: Kinds =
+    (resources::MUTATING_ADMISSION_POLICIES, resources::MUTATING_ADMISSION_POLICY_BINDINGS);
+const VALIDATING: Kinds =
+    (resources::VALIDATING_ADMISSION_POLICIES, resources::VALIDATING_ADMISSION_POLICY_BINDINGS);
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Policies(Memory<Vec<Bound>>);
+
+/// A policy or a binding.
+#[derive(Debug)]
+struct Part {
+    name: String,
+    spec: Value,
+    criteria: Criteria,
+}
+
+/// A policy with one of its bindings.
+#[derive(Debug)]
+struct Bound {
+    policy: Arc<Part>,
+    binding: Part,
+}
+
+impl Policies {
+    fn bound(&self, state: &View, (policies, bindings): &Kinds) -> Option<Arc<Vec<Bound>>> {
+        let bindings = ObjectKey::prefix(bindings, None);
+        state.range(&bindings).next()?;
+        let policies = ObjectKey::prefix(policies, None);
+        let records = || state.range(&policies).chain(state.range(&bindings));
+        Some(self.0.recall(&policies, records, |_| {
+            let read = |it: &Arc<Record>| Arc::new(Part::read(it, "matchConstraints"));
+            let known: Vec<_> = state.range(&policies).map(read).collect();
+            let bind = |record: &Arc<Record>| {
+                let binding = Part::read(record, "matchResources");
+                let policy = known.iter().find(|it| binding.spec["policyName"] == it.name)?;
+                Some(Bound { policy: Arc::clone(policy), binding })
+            };
+            let mut all: Vec<Bound> = state.range(&bindings).filter_map(bind).collect();
+            all.sort_by(|a, b| a.policy.name.cmp(&b.policy.name));
+            all
+        }))
+    }
+}
+
+impl Configured for Policies {
+    fn mutate<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a mut Value,
+        rounds: &'a mut Rounds,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        let all = self.bound(review.state, &MUTATING);
+        let Some(all) = all.filter(|_| review.operation != Operation::Delete) else {
+            return Box::pin(std::future::ready(Ok(())));
+        };
+        Box::pin(async move {
+            for bound in all.iter() {
+                mutation::mutate(bound, review, object, rounds).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn validate<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        let Some(all) = self.bound(review.state, &VALIDATING) else {
+            return Box::pin(std::future::ready(Ok(())));
+        };
+        Box::pin(async move { validation::validate(&all, review, object).await })
+    }
+
+    fn may_hold_up(&self, state: &View, resource: &Resource) -> bool {
+        let may_match = |it: &Bound| {
+            it.policy.criteria.may_match_new(resource)
+                && it.binding.criteria.may_match_new(resource)
+        };
+        let mut all = [MUTATING, VALIDATING].into_iter().filter_map(|it| self.bound(state, &it));
+        all.any(|bound| bound.iter().any(may_match))
+    }
+}
+
+impl Part {
+    fn read(record: &Record, criteria: &str) -> Self {
+        let object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        let spec = object["spec"].clone();
+        let criteria = Criteria::of_resources(&spec[criteria]);
+        Self { name: object::name(&object).to_owned(), spec, criteria }
+    }
+
+    fn list(&self, field: &str) -> &[Value] {
+        object::list_at(&self.spec, &[field])
+    }
+}
+
+impl Bound {
+    /// In which version the policy wants the request, if both do.
+    fn matches(&self, review: Review<'_>, object: &Value) -> Option<Resource> {
+        let version = self.policy.criteria.matches(review, object)?;
+        self.binding.criteria.matches(review, object).map(|_| version)
+    }
+
+    fn ignores_failures(&self) -> bool {
+        self.policy.spec["failurePolicy"] == "Ignore"
+    }
+
+    /// `what` is how Kubernetes calls this kind of policy in messages.
+    fn refusal(&self, review: Review<'_>, what: &str, reason: &str, why: &str) -> Status {
+        let (policy, binding) = (&self.policy.name, &self.binding.name);
+        let why = format!("{what} '{policy}' with binding '{binding}' denied request: {why}");
+        let (code, reason) = match reason {
+            "Unauthorized" => (401, "Unauthorized"),
+            "Forbidden" => (403, "Forbidden"),
+            "RequestEntityTooLarge" => (413, "RequestEntityTooLarge"),
+            _ => (422, "Invalid"),
+        };
+        let forbidden = Status::forbidden(&review.resource.names, review.name, &why);
+        Status { code, reason, ..forbidden }.cause("", why, "")
+    }
+}
+
+/// What the expressions of a policy see of one request, with one parameter.
+struct Trial<'a> {
+    review: Review<'a>,
+    policy: &'a Part,
+    evaluation: Evaluation,
+}
+
+impl<'a> Trial<'a> {
+    fn new(review: Review<'a>, policy: &'a Part, seen: &Seen, parameter: &Value) -> Self {
+        let mut bindings = seen.bindings();
+        bindings.insert("params".to_owned(), parameter.clone());
+        bindings.insert("namespaceObject".to_owned(), namespace_of(review));
+        let named = |it: &Value| (text(it, "name").to_owned(), text(it, "expression").to_owned());
+        let variables = policy.list("variables").iter().map(named).collect();
+        Self {
+            review,
+            policy,
+            evaluation: Evaluation { bindings, variables, expressions: Vec::new() },
+        }
+    }
+
+    async fn meets_conditions(&mut self) -> Result<bool, String> {
+        let conditions = self.policy.list("matchConditions").iter();
+        let values = self.values(conditions.map(|it| text(it, "expression")).collect()).await?;
+        all_met(&self.evaluation.expressions, values)
+    }
+
+    /// The value of each, or why none has one.
+    async fn values(
+        &mut self,
+        expressions: Vec<&str>,
+    ) -> Result<Vec<Result<Value, String>>, String> {
+        self.evaluation.expressions = expressions.into_iter().map(str::to_owned).collect();
+        if self.evaluation.expressions.is_empty() {
+            return Ok(Vec::new());
+        }
+        let runner = &self.review.pipeline.outside().expressions;
+        runner.evaluate_with(&self.evaluation, &self.review).await.map_err(|stopped| stopped.0)
+    }
+}
+
+fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
+    owner[field].as_str().unwrap_or_default()
+}
+
+fn failed(expression: &str, why: &str) -> String {
+    format!("expression '{expression}' resulted in error: {why}")
+}

@@ -1,0 +1,101 @@
+//! What a mutating policy makes of an object. Each mutation sees what the one before has made, with its defaults.
+
+use podium_types::Resource;
+use podium_types::schema::{self, FieldValidation};
+use serde_json::Value;
+
+use super::{Bound, Trial, failed, parameters, text};
+use crate::admission::Review;
+use crate::admission::matching::{Rounds, Seen};
+use crate::admission::webhooks::patch::apply_if;
+use crate::patch;
+use crate::status::Status;
+
+pub(super) async fn mutate(
+    bound: &Bound,
+    review: Review<'_>,
+    object: &mut Value,
+    rounds: &mut Rounds,
+) -> Result<(), Status> {
+    let Some(version) = bound.matches(review, object) else { return Ok(()) };
+    let name = format!("policy {} {}", bound.policy.name, bound.binding.name);
+    if !rounds.is_due(&name, object) {
+        return Ok(());
+    }
+    let run = Run { bound, review, version };
+    for parameter in &run.tolerate(parameters::of(bound, review).await)? {
+        if !run.tolerate(run.meets_conditions(parameter, object).await)? {
+            continue;
+        }
+        for mutation in bound.policy.list("mutations") {
+            run.tolerate(run.change(mutation, parameter, object, rounds).await)?;
+        }
+    }
+    if bound.policy.spec["reinvocationPolicy"] == "IfNeeded" {
+        rounds.ask_again(&name, object);
+    }
+    Ok(())
+}
+
+struct Run<'a> {
+    bound: &'a Bound,
+    review: Review<'a>,
+    version: Resource,
+}
+
+impl Run<'_> {
+    /// A failure that is ignored gives nothing: no parameters, no match, no change.
+    fn tolerate<T: Default>(&self, outcome: Result<T, String>) -> Result<T, Status> {
+        match outcome {
+            Err(_) if self.bound.ignores_failures() => Ok(T::default()),
+            other => other.map_err(|why| self.bound.refusal(self.review, "policy", "", &why)),
+        }
+    }
+
+    async fn see(&self, object: &Value) -> Result<Seen, String> {
+        Seen::of(self.review, self.version.clone(), object).await.map_err(|status| status.message)
+    }
+
+    async fn meets_conditions(&self, parameter: &Value, object: &Value) -> Result<bool, String> {
+        if self.bound.policy.list("matchConditions").is_empty() {
+            return Ok(true);
+        }
+        let seen = self.see(object).await?;
+        Trial::new(self.review, &self.bound.policy, &seen, parameter).meets_conditions().await
+    }
+
+    async fn change(
+        &self,
+        mutation: &Value,
+        parameter: &Value,
+        object: &mut Value,
+        rounds: &mut Rounds,
+    ) -> Result<(), String> {
+        let is_patch = mutation["patchType"] == "JSONPatch";
+        let field = if is_patch { "jsonPatch" } else { "applyConfiguration" };
+        let (expression, seen) = (text(&mutation[field], "expression"), self.see(object).await?);
+        let mut trial = Trial::new(self.review, &self.bound.policy, &seen, parameter);
+        let Some(value) = trial.values(vec![expression]).await?.pop() else { return Ok(()) };
+        let value = value.map_err(|why| failed(expression, &why))?;
+        let changed = if is_patch {
+            let steps = serde_json::from_value(value).map_err(|error| error.to_string());
+            let patched = steps.and_then(|steps| apply_if(&seen.object, steps));
+            patched.map_err(|why| format!("JSON Patch: {why}"))?
+        } else {
+            self.applied(&seen.object, &value)
+                .map_err(|why| format!("invalid ApplyConfiguration: {why}"))?
+        };
+        seen.put_back(self.review, changed, object, rounds).await
+    }
+
+    fn applied(&self, live: &Value, said: &Value) -> Result<Value, String> {
+        if !said.is_object() {
+            return Err("must evaluate to Object".to_owned());
+        }
+        let part = self.version.subresource(self.review.subresource);
+        let kind = part.and_then(|part| part.kind.as_ref()).unwrap_or(&self.version.kind);
+        let checked = schema::check(kind, said.clone(), FieldValidation::Strict);
+        checked.map_err(|error| error.message(kind))?;
+        patch::added(kind, live, said)
+    }
+}

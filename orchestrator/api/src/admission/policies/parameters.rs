@@ -1,0 +1,96 @@
+//! The objects that a binding hands to its policy as `params`.
+
+use std::sync::Arc;
+
+use podium_types::resource::Verb;
+use podium_types::{LabelSelector, Resource};
+use serde_json::Value;
+
+use super::{Bound, text};
+use crate::admission::Review;
+use crate::auth::{MASTERS, User};
+use crate::pipeline::{ListOptions, Pipeline, ReadOptions, Served, Target};
+use crate::status::Status;
+
+/// The policy runs once for each, and tenants may be able to make them.
+const PARAMETERS_MAX: usize = 256;
+
+/// What is served under a `paramKind`, and stored.
+pub(super) fn resource_of(pipeline: &Pipeline, kind: &Value) -> Option<Arc<Resource>> {
+    let is_named = |it: &&Arc<Resource>| {
+        it.kind.api_version() == text(kind, "apiVersion")
+            && it.kind.name == text(kind, "kind")
+            && it.has(Verb::Watch)
+    };
+    pipeline.resources().all().find(is_named).cloned()
+}
+
+/// With which the policy has to run: one null if it has no parameters, and none if they may be missing and are.
+pub(super) async fn of(bound: &Bound, review: Review<'_>) -> Result<Vec<Value>, String> {
+    let (kind, reference) = (&bound.policy.spec["paramKind"], &bound.binding.spec["paramRef"]);
+    if kind.is_null() {
+        return Ok(vec![Value::Null]);
+    }
+    let Some(resource) = resource_of(review.pipeline, kind) else {
+        let kind = format!("{}, Kind={}", text(kind, "apiVersion"), text(kind, "kind"));
+        return Err(format!(
+            "failed to configure policy: failed to find resource referenced by paramKind: '{kind}'"
+        ));
+    };
+    if reference.is_null() {
+        return Ok(vec![Value::Null]);
+    }
+    let found = referred(review, resource, reference).await;
+    found.map_err(|why| format!("failed to configure binding: {why}"))
+}
+
+async fn referred(
+    review: Review<'_>,
+    resource: Arc<Resource>,
+    reference: &Value,
+) -> Result<Vec<Value>, String> {
+    let namespace = match (resource.namespaced(), text(reference, "namespace")) {
+        (true, "") if review.namespace.is_empty() => {
+            return Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".into());
+        }
+        (true, "") => review.namespace,
+        (true, named) | (false, named @ "") => named,
+        (false, _) => {
+            return Err(
+                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`".into()
+            );
+        }
+    };
+    let target =
+        Target { name: text(reference, "name"), ..Target::collection(resource, namespace) };
+    let found = read(review.pipeline, &target, &reference["selector"]).await;
+    let found = found.map_err(|status| status.message)?;
+    if found.len() > PARAMETERS_MAX {
+        return Err(format!("paramRef selects more than {PARAMETERS_MAX} objects"));
+    }
+    if found.is_empty() && reference["parameterNotFoundAction"] != "Allow" {
+        return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
+    }
+    Ok(found.iter().map(Served::value).collect())
+}
+
+/// As a client would, so that they are in the version that is named; from what this server has, which the request has seen.
+async fn read(
+    pipeline: &Pipeline,
+    target: &Target<'_>,
+    selector: &Value,
+) -> Result<Vec<Served>, Status> {
+    // Whether they may be read was asked of who wrote policy and binding.
+    let reader = User::authenticated("system:apiserver", [MASTERS.to_owned()]);
+    let resource_version = Some(0);
+    if !target.name.is_empty() {
+        return match pipeline.get(&reader, target, &ReadOptions { resource_version }).await {
+            Err(status) if status.code == 404 => Ok(Vec::new()),
+            found => found.map(|it| vec![it]),
+        };
+    }
+    let label_selector =
+        LabelSelector::from_object(selector).map_err(Status::internal)?.to_string();
+    let options = ListOptions { label_selector, resource_version, ..ListOptions::default() };
+    Ok(pipeline.list(&reader, target, &options).await?.items)
+}

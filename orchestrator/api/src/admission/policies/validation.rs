@@ -1,0 +1,180 @@
+//! What validating policies have against a request, and what follows from it.
+
+use serde_json::{Value, json};
+
+use super::{Bound, Trial, failed, parameters, text};
+use crate::admission::Review;
+use crate::admission::matching::Seen;
+use crate::status::Status;
+
+const WHAT: &str = "ValidatingAdmissionPolicy";
+const FAILURES: &str = "validation.policy.admission.k8s.io/validation_failure";
+/// Kubernetes' limit for what a `messageExpression` gives.
+const MESSAGE_BYTES_MAX: usize = 5 << 10;
+
+/// A validation that is false, or something that has failed.
+struct Objection<'a> {
+    /// Of the validation.
+    index: usize,
+    reason: &'a str,
+    message: String,
+}
+
+/// What the audit log is told.
+#[derive(Default)]
+struct Annotations {
+    failures: Vec<Value>,
+    /// A key may get several values, by several bindings or parameters.
+    own: std::collections::BTreeMap<String, Vec<String>>,
+}
+
+/// The first refusal counts, and nobody is asked behind it.
+pub(super) async fn validate(
+    all: &[Bound],
+    review: Review<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let (mut annotations, mut outcome) = (Annotations::default(), Ok(()));
+    for bound in all {
+        outcome = ask(bound, review, object, &mut annotations).await;
+        if outcome.is_err() {
+            break;
+        }
+    }
+    if !annotations.failures.is_empty() {
+        tracing::info!("audit: {FAILURES}: {}", json!(annotations.failures));
+    }
+    for (key, values) in &annotations.own {
+        tracing::info!("audit: {key}: {}", values.join(", "));
+    }
+    outcome
+}
+
+async fn ask(
+    bound: &Bound,
+    review: Review<'_>,
+    object: &Value,
+    annotations: &mut Annotations,
+) -> Result<(), Status> {
+    let Some(version) = bound.matches(review, object) else { return Ok(()) };
+    let prepared = async {
+        let parameters = parameters::of(bound, review).await?;
+        let seen = Seen::of(review, version, object).await.map_err(|status| status.message)?;
+        Ok::<_, String>((parameters, seen))
+    };
+    let (parameters, seen) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(_) if bound.ignores_failures() => return Ok(()),
+        Err(why) => return Err(bound.refusal(review, WHAT, "", &why)),
+    };
+    for parameter in &parameters {
+        let trial = Trial::new(review, &bound.policy, &seen, parameter);
+        let objections = match objections(bound, trial, annotations).await {
+            Ok(objections) => objections,
+            Err(why) => Vec::from_iter(failure(bound, 0, why)),
+        };
+        act(bound, review, &objections, annotations)?;
+    }
+    Ok(())
+}
+
+fn failure(bound: &Bound, index: usize, message: String) -> Option<Objection<'static>> {
+    (!bound.ignores_failures()).then_some(Objection { index, reason: "", message })
+}
+
+async fn objections<'a>(
+    bound: &'a Bound,
+    mut trial: Trial<'_>,
+    annotations: &mut Annotations,
+) -> Result<Vec<Objection<'a>>, String> {
+    if !trial.meets_conditions().await? {
+        return Ok(Vec::new());
+    }
+    let (validations, noted) =
+        (bound.policy.list("validations"), bound.policy.list("auditAnnotations"));
+    let expressions = validations.iter().map(|it| text(it, "expression"));
+    let expressions = expressions.chain(noted.iter().map(|it| text(it, "valueExpression")));
+    let mut values = trial.values(expressions.collect()).await?.into_iter();
+    let mut objections = Vec::new();
+    for ((index, validation), value) in validations.iter().enumerate().zip(values.by_ref()) {
+        let why = match value {
+            Ok(Value::Bool(true)) => continue,
+            Ok(Value::Bool(false)) => {
+                let message = message(&mut trial, validation).await;
+                objections.push(Objection { index, reason: text(validation, "reason"), message });
+                continue;
+            }
+            Ok(_) => "must evaluate to bool".to_owned(),
+            Err(why) => why,
+        };
+        objections.extend(failure(bound, index, failed(text(validation, "expression"), &why)));
+    }
+    for (annotation, value) in noted.iter().zip(values) {
+        let why = match value {
+            Ok(Value::Null) => continue,
+            Ok(Value::String(value)) => {
+                annotations
+                    .add(format!("{}/{}", bound.policy.name, text(annotation, "key")), &value);
+                continue;
+            }
+            Ok(_) => "must evaluate to a string or to null".to_owned(),
+            Err(why) => why,
+        };
+        objections.extend(failure(bound, 0, failed(text(annotation, "valueExpression"), &why)));
+    }
+    Ok(objections)
+}
+
+/// One that cannot be computed changes nothing of the outcome.
+async fn message(trial: &mut Trial<'_>, validation: &Value) -> String {
+    let expression = Some(text(validation, "messageExpression")).filter(|it| !it.trim().is_empty());
+    let computed = trial.values(Vec::from_iter(expression)).await.unwrap_or_default();
+    let computed = computed.iter().flatten().filter_map(Value::as_str);
+    let mut said = computed.chain([text(validation, "message")]).map(str::trim);
+    match said.find(|it| !it.is_empty() && it.len() <= MESSAGE_BYTES_MAX && !it.contains('\n')) {
+        Some(message) => message.to_owned(),
+        None => format!("failed expression: {}", text(validation, "expression").trim()),
+    }
+}
+
+fn act(
+    bound: &Bound,
+    review: Review<'_>,
+    objections: &[Objection<'_>],
+    annotations: &mut Annotations,
+) -> Result<(), Status> {
+    let (policy, binding) = (&bound.policy.name, &bound.binding.name);
+    let actions = bound.binding.list("validationActions");
+    let does = |action: &str| actions.iter().any(|it| it == action);
+    for Objection { index, message, .. } in objections {
+        if does("Audit") {
+            annotations.failures.push(json!({
+                "message": message, "policy": policy, "binding": binding,
+                "expressionIndex": index, "validationActions": actions,
+            }));
+        }
+        if does("Warn") {
+            let line = message.replace(char::is_control, " ");
+            let who = format!("{WHAT} '{policy}' with binding '{binding}'");
+            review.warnings.say(format!("Validation failed for {who}: {line}"));
+        }
+    }
+    match objections.first().filter(|_| does("Deny")) {
+        Some(first) => Err(bound.refusal(review, WHAT, first.reason, &first.message)),
+        None => Ok(()),
+    }
+}
+
+impl Annotations {
+    fn add(&mut self, key: String, value: &str) {
+        /// Where Kubernetes cuts one.
+        const VALUE_BYTES_MAX: usize = 10 << 10;
+        let value = value[..value.floor_char_boundary(VALUE_BYTES_MAX)].trim().to_owned();
+        if !value.is_empty() {
+            let values = self.own.entry(key).or_default();
+            if !values.contains(&value) {
+                values.push(value);
+            }
+        }
+    }
+}

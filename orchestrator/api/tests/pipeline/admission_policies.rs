@@ -1,0 +1,375 @@
+//! Policies that refuse and change, run by real children.
+
+use podium_api::pipeline::Written;
+use podium_types::GroupResource;
+
+use super::*;
+
+const POLICIES: GroupResource = resources::VALIDATING_ADMISSION_POLICIES;
+const BINDINGS: GroupResource = resources::VALIDATING_ADMISSION_POLICY_BINDINGS;
+const MUTATORS: GroupResource = resources::MUTATING_ADMISSION_POLICIES;
+
+fn with(mut object: Value, more: &Value) -> Value {
+    json_patch::merge(&mut object, more);
+    object
+}
+
+fn named(name: &str, spec: &Value) -> Value {
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
+/// A spec for all that is done to a resource.
+fn about(resource: &str, more: &Value) -> Value {
+    let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": [resource]});
+    with(json!({"matchConstraints": {"resourceRules": [rule]}}), more)
+}
+
+fn must(resource: &str, expression: &str) -> Value {
+    about(resource, &json!({"validations": [{"expression": expression}]}))
+}
+
+fn applies(resource: &str, expression: &str) -> Value {
+    let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}});
+    about(resource, &json!({"reinvocationPolicy": "Never", "mutations": [mutation]}))
+}
+
+fn patches(resource: &str, expression: &str) -> Value {
+    let mutation = json!({"patchType": "JSONPatch", "jsonPatch": {"expression": expression}});
+    about(resource, &json!({"reinvocationPolicy": "Never", "mutations": [mutation]}))
+}
+
+/// Makes a policy and a binding of one name; a validating one denies, unless `binding` says otherwise.
+async fn bind(world: &World, name: &str, policy: &Value, binding: &Value) {
+    let (policies, bindings, spec) = if policy["mutations"].is_null() {
+        (POLICIES, BINDINGS, json!({"policyName": name, "validationActions": ["Deny"]}))
+    } else {
+        (MUTATORS, resources::MUTATING_ADMISSION_POLICY_BINDINGS, json!({"policyName": name}))
+    };
+    world.create(policies, named(name, policy)).await.expect("a policy");
+    world.create(bindings, named(name, &with(spec, binding))).await.expect("a binding");
+}
+
+async fn bound(policy: &Value, binding: &Value) -> World {
+    let world = World::new().await;
+    bind(&world, "p", policy, binding).await;
+    world
+}
+
+async fn deploy(world: &World, name: &str, replicas: u32) -> Result<Written, Status> {
+    let wanted = with(deployment(name), &json!({"spec": {"replicas": replicas}}));
+    world.create(resources::DEPLOYMENTS, wanted).await
+}
+
+/// What a policy has said; nothing if the write was made.
+fn why(outcome: Result<Written, Status>) -> String {
+    let Err(refusal) = outcome else { return String::new() };
+    refusal.message.split_once("denied request: ").expect(&refusal.message).1.to_owned()
+}
+
+#[tokio::test]
+async fn a_policy_refuses_a_deployment_where_it_is_bound_and_while_it_is() {
+    let validations = json!({"validations": [
+        {"expression": "object.spec.replicas > 1", "messageExpression": "'wants more than %d'.format([object.spec.replicas])"},
+        {"expression": "namespaceObject.metadata.name == request.namespace && object.spec.replicas < 9", "reason": "Forbidden"},
+    ]});
+    let selector = json!({"matchLabels": {"kubernetes.io/metadata.name": "default"}});
+    let binding = json!({"matchResources": {"namespaceSelector": selector}});
+    let world = bound(&about("deployments", &validations), &binding).await;
+    let said = "deployments.apps \"a\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied request: wants more than 1";
+    assert_eq!(told_of(deploy(&world, "a", 1).await), (422, "Invalid", said.to_owned()));
+    let (code, _, said) = told_of(deploy(&world, "a", 9).await);
+    assert!(code == 403 && said.contains("failed expression: namespaceObject"), "{said}");
+    deploy(&world, "a", 2).await.expect("as it should be");
+    let elsewhere = json!({"metadata": {"namespace": "kube-system"}, "spec": {"replicas": 1}});
+    world.create(resources::DEPLOYMENTS, with(deployment("b"), &elsewhere)).await.expect("free");
+    world
+        .delete(&ObjectKey::new(BINDINGS, "", "p"), &DeleteOptions::default())
+        .await
+        .expect("gone");
+    deploy(&world, "c", 1).await.expect("no longer bound");
+}
+
+#[tokio::test]
+async fn expressions_see_variables_which_are_computed_only_if_they_are_used() {
+    let variables = json!({"variables": [
+        {"name": "replicas", "expression": "object.spec.replicas"},
+        {"name": "odd", "expression": "variables.replicas % 2 == 1"},
+        {"name": "unused", "expression": "object.no.such"},
+    ]});
+    let policy = with(must("deployments", "variables.replicas > 1 && variables.odd"), &variables);
+    let world = bound(&policy, &json!({})).await;
+    for (replicas, passes) in [(1, false), (2, false), (3, true)] {
+        assert_eq!(why(deploy(&world, "a", replicas).await).is_empty(), passes, "{replicas}");
+    }
+}
+
+#[tokio::test]
+async fn a_policy_sees_what_is_changed_and_deleted_if_its_conditions_hold() {
+    let conditions =
+        json!({"matchConditions": [{"name": "old", "expression": "oldObject != null"}]});
+    let policy =
+        must("configmaps", "request.operation == 'UPDATE' && object.data == oldObject.data");
+    let world = bound(&with(policy, &conditions), &json!({})).await;
+    world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("it is new");
+    let key = config_key("a");
+    assert_eq!(why(world.merge(&key, "", json!({"metadata": {"labels": {"a": "b"}}})).await), "");
+    assert_ne!(why(world.merge(&key, "", json!({"data": {"a": "2"}})).await), "");
+    assert_eq!(world.delete(&key, &DeleteOptions::default()).await.expect_err("kept").code, 422);
+}
+
+#[tokio::test]
+async fn a_binding_may_only_warn() {
+    let policy =
+        about("deployments", &json!({"validations": [{"expression": "false", "message": "no"}]}));
+    let world = bound(&policy, &json!({"validationActions": ["Warn", "Audit"]})).await;
+    let warning = "Validation failed for ValidatingAdmissionPolicy 'p' with binding 'p': no";
+    assert_eq!(deploy(&world, "a", 1).await.expect("made").warnings, [warning]);
+}
+
+#[tokio::test]
+async fn every_parameter_that_a_binding_refers_to_has_its_say() {
+    let kind = json!({"paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}});
+    let policy = with(must("deployments", "object.spec.replicas <= int(params.data.most)"), &kind);
+    let by_name = json!({"name": "five", "parameterNotFoundAction": "Deny"});
+    let by_label =
+        json!({"selector": {"matchLabels": {"limit": "yes"}}, "parameterNotFoundAction": "Allow"});
+    for (reference, without, most) in
+        [(by_name, "failed to configure binding: no params", 5), (by_label, "", 3)]
+    {
+        let world = bound(&policy, &json!({"paramRef": reference})).await;
+        let said = why(deploy(&world, "early", 9).await);
+        assert!(said.starts_with(without) && said.is_empty() == without.is_empty(), "{said}");
+        for (name, most, limit) in [("five", "5", "yes"), ("three", "3", "yes"), ("one", "1", "no")]
+        {
+            let more = json!({"metadata": {"labels": {"limit": limit}}, "data": {"most": most}});
+            world
+                .create(resources::CONFIG_MAPS, with(config_map(name), &more))
+                .await
+                .expect("made");
+        }
+        assert_ne!(why(deploy(&world, "a", most + 1).await), "");
+        assert_eq!(why(deploy(&world, "a", most).await), "");
+    }
+}
+
+#[tokio::test]
+async fn what_fails_or_never_ends_is_for_the_failure_policy_and_the_next_write_works() {
+    let endless = "object.spec.replicas == 1 || [lists.range(9999)].all(l, l.all(a, l.all(b, l.all(c, a + b + c >= 0))))";
+    let unknown = json!({"paramKind": {"apiVersion": "example.com/v1", "kind": "None"}});
+    for (policy, said) in [
+        (must("deployments", "object.no.such"), "no such key: no"),
+        (must("deployments", "object.spec"), "must evaluate to bool"),
+        (with(must("deployments", "true"), &unknown), "failed to find resource"),
+        (patches("deployments", "[JSONPatch{op: 'remove', path: '/no/such'}]"), "JSON Patch"),
+        (applies("deployments", "Object{spec: Object.spec{replica: 1}}"), "unknown field"),
+        (
+            applies("deployments", "Object{metadata: Object.metadata{namespace: 'kube-system'}}"),
+            "namespace",
+        ),
+        (
+            applies("deployments", "Object{spec: {'selector': {'matchLabels': {'b': 'c'}}}}"),
+            "atomic",
+        ),
+        (must("deployments", endless), "cost limit exceeded"),
+    ] {
+        let world = bound(&policy, &json!({})).await;
+        let refused = why(deploy(&world, "a", 2).await);
+        assert!(refused.contains(said), "{said}: {refused}");
+        if policy["validations"][0]["expression"] == endless {
+            deploy(&world, "b", 1).await.expect("another child runs it");
+        }
+        let policies = if policy["mutations"].is_null() { POLICIES } else { MUTATORS };
+        let lenient = json!({"spec": {"failurePolicy": "Ignore"}});
+        world.merge(&ObjectKey::new(policies, "", "p"), "", lenient).await.expect("changed");
+        assert_eq!(deploy(&world, "a", 2).await.expect(said).object["spec"]["replicas"], 2);
+    }
+}
+
+/// Lets somebody do just this.
+async fn allow(world: &World, user: &str, rules: Value) -> User {
+    let role = json!({"metadata": {"name": user}, "rules": rules});
+    world.create(resources::CLUSTER_ROLES, role).await.expect("a role");
+    let group = "rbac.authorization.k8s.io";
+    let binding = json!({
+        "metadata": {"name": user}, "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": user},
+        "subjects": [{"apiGroup": group, "kind": "User", "name": user}],
+    });
+    world.create(resources::CLUSTER_ROLE_BINDINGS, binding).await.expect("a binding");
+    User::authenticated(user, [])
+}
+
+async fn create_as(
+    world: &World,
+    user: &User,
+    resource: GroupResource,
+    object: Value,
+) -> Result<Written, Status> {
+    let namespace = object::namespace(&object).to_owned();
+    let target = world.all(&resource, &namespace);
+    world.pipeline.create(user, &target, object.into(), &WriteOptions::default()).await
+}
+
+#[tokio::test]
+async fn a_policy_may_ask_the_authorizer() {
+    let expression = "authorizer.requestResource.check('bless').allowed() && authorizer.path('/healthz').check('get').allowed() \
+        && !authorizer.serviceAccount('default', 'a').group('').resource('secrets').check('get').allowed()";
+    let world = bound(&must("configmaps", expression), &json!({})).await;
+    for (name, verbs, passes) in
+        [("ann", json!(["create"]), false), ("bob", json!(["create", "bless"]), true)]
+    {
+        let user = allow(
+            &world,
+            name,
+            json!([{"apiGroups": [""], "resources": ["configmaps"], "verbs": verbs}]),
+        )
+        .await;
+        let said = why(create_as(&world, &user, resources::CONFIG_MAPS, config_map(name)).await);
+        assert!(
+            if passes { said.is_empty() } else { said.starts_with("failed expression") },
+            "{said}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn nobody_names_parameters_that_they_may_not_read() {
+    let world = World::new().await;
+    let rules = json!([
+        {"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["*"]},
+        {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"]},
+    ]);
+    let ann = allow(&world, "ann", rules).await;
+    for (name, kind, refusal) in
+        [("a", "ConfigMap", None), ("b", "Secret", Some(403)), ("c", "Later", Some(403))]
+    {
+        let policy =
+            with(must("pods", "true"), &json!({"paramKind": {"apiVersion": "v1", "kind": kind}}));
+        let made = create_as(&world, &ann, POLICIES, named(name, &policy)).await;
+        assert_eq!(made.err().map(|it| it.code), refusal, "{kind}");
+        if refusal.is_some() {
+            world.create(POLICIES, named(name, &policy)).await.expect("an administrator may");
+        }
+        let reference = json!({"name": "x", "parameterNotFoundAction": "Deny"});
+        let binding =
+            json!({"policyName": name, "validationActions": ["Deny"], "paramRef": reference});
+        let made = create_as(&world, &ann, BINDINGS, named(name, &binding)).await;
+        assert_eq!(made.err().map(|it| it.code), refusal, "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn what_is_wrong_with_a_policy_or_a_binding_is_named_when_it_is_written() {
+    let world = World::new().await;
+    let valid = |more: Value| with(must("pods", "true"), &more);
+    let binding =
+        |more: Value| with(json!({"policyName": "p", "validationActions": ["Deny"]}), &more);
+    let later =
+        json!([{"name": "a", "expression": "variables.b"}, {"name": "b", "expression": "1"}]);
+    for (resource, spec, field) in [
+        (POLICIES, must("pods", "1 +"), "validations[0].expression"),
+        (POLICIES, must("pods", "params.a"), "validations[0].expression"),
+        (POLICIES, must("pods", "Object{} == {}"), "validations[0].expression"),
+        (POLICIES, valid(json!({"variables": later})), "variables[0].expression"),
+        (
+            POLICIES,
+            valid(json!({"variables": [{"name": "a-b", "expression": "1"}]})),
+            "variables[0].name",
+        ),
+        (
+            POLICIES,
+            valid(json!({"matchConditions": [{"name": "a", "expression": "b"}]})),
+            "matchConditions[0].expression",
+        ),
+        (
+            POLICIES,
+            valid(json!({"auditAnnotations": [{"key": "a/b", "valueExpression": "''"}]})),
+            "auditAnnotations[0].key",
+        ),
+        (POLICIES, valid(json!({"validations": null})), "validations"),
+        (POLICIES, valid(json!({"matchConstraints": null})), "matchConstraints"),
+        (MUTATORS, applies("pods", "[JSONPatch{}]"), "mutations[0].applyConfiguration.expression"),
+        (
+            MUTATORS,
+            with(applies("pods", "Object{}"), &json!({"reinvocationPolicy": null})),
+            "reinvocationPolicy",
+        ),
+        (BINDINGS, binding(json!({"validationActions": ["Deny", "Warn"]})), "validationActions"),
+        (BINDINGS, binding(json!({"paramRef": {"name": "a"}})), "paramRef.parameterNotFoundAction"),
+        (BINDINGS, binding(json!({"paramRef": {"parameterNotFoundAction": "Deny"}})), "paramRef"),
+    ] {
+        let refusal = world.create(resource, named("p", &spec)).await.expect_err(field);
+        let fields: Vec<_> =
+            refusal.details.causes.iter().map(|(.., field)| field.clone()).collect();
+        assert_eq!(fields, [format!("spec.{field}")], "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn a_policy_changes_a_deployment_which_gets_its_defaults_again() {
+    let expression = "Object{spec: Object.spec{replicas: object.spec.replicas + 100, template: Object.spec.template{
+        spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'side', image: 's:1'}]}}}}";
+    let world = bound(&applies("deployments", expression), &json!({})).await;
+    deploy(&world, "a", 1).await.expect("made");
+    let stored =
+        world.get(&ObjectKey::new(resources::DEPLOYMENTS, "default", "a")).await.expect("there");
+    assert_eq!(stored["spec"]["replicas"], 101);
+    let containers = &stored["spec"]["template"]["spec"]["containers"];
+    assert_eq!([&containers[0]["name"], &containers[1]["name"]], ["c", "side"]);
+    assert_eq!(containers[1]["imagePullPolicy"], "IfNotPresent");
+}
+
+#[tokio::test]
+async fn a_policy_annotates_a_deployment_by_a_patch_unless_its_test_fails() {
+    let expression = "[JSONPatch{op: 'add', path: '/metadata/annotations', value: {}},
+        JSONPatch{op: 'add', path: '/metadata/annotations/' + jsonpatch.escapeKey('example.com/by'), value: request.userInfo.username},
+        JSONPatch{op: 'test', path: '/spec/replicas', value: 1}]";
+    let world = bound(&patches("deployments", expression), &json!({})).await;
+    for (name, replicas, by) in [("a", 1, json!("admin")), ("b", 2, Value::Null)] {
+        let made = deploy(&world, name, replicas).await.expect("made").object;
+        assert_eq!(made["metadata"]["annotations"]["example.com/by"], by);
+    }
+}
+
+#[tokio::test]
+async fn a_policy_is_asked_again_behind_another_if_it_wants_to_be() {
+    let appends = |letter: &str| {
+        applies("configmaps", &format!("Object{{data: {{'a': object.data.a + '{letter}'}}}}"))
+    };
+    for (again, made) in [("Never", "1pq"), ("IfNeeded", "1pqp")] {
+        let world =
+            bound(&with(appends("p"), &json!({"reinvocationPolicy": again})), &json!({})).await;
+        bind(&world, "q", &appends("q"), &json!({})).await;
+        let written = world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("made");
+        assert_eq!(written.object["data"]["a"], made);
+    }
+}
+
+#[tokio::test]
+async fn a_policy_that_refuses_everything_can_be_taken_away() {
+    let world = bound(&must("*", "false"), &json!({})).await;
+    assert_ne!(why(deploy(&world, "a", 1).await), "");
+    world
+        .delete(&ObjectKey::new(POLICIES, "", "p"), &DeleteOptions::default())
+        .await
+        .expect("gone");
+    assert_eq!(why(deploy(&world, "a", 1).await), "");
+}
+
+#[tokio::test]
+async fn parameters_may_be_custom_objects_in_another_version_than_the_stored_one() {
+    let kind = json!({"paramKind": {"apiVersion": "example.org/v2", "kind": "Limit"}});
+    let expression = "params.apiVersion == 'example.org/v2' && object.spec.replicas <= params.most";
+    let reference = json!({"paramRef": {"name": "l", "parameterNotFoundAction": "Deny"}});
+    let world = bound(&with(must("deployments", expression), &kind), &reference).await;
+    let schema =
+        json!({"openAPIV3Schema": {"type": "object", "properties": {"most": {"type": "integer"}}}});
+    let versions = ["v1", "v2"]
+        .map(|it| json!({"name": it, "served": true, "storage": it == "v1", "schema": schema}));
+    let spec = json!({"group": "example.org", "scope": "Cluster", "names": {"plural": "limits", "kind": "Limit"}, "versions": versions});
+    let definition = named("limits.example.org", &spec);
+    world.create(resources::CUSTOM_RESOURCE_DEFINITIONS, definition).await.expect("a kind");
+    let limit = json!({"metadata": {"name": "l"}, "most": 2});
+    world.create(GroupResource::named("example.org", "limits"), limit).await.expect("a limit");
+    assert!(why(deploy(&world, "a", 3).await).starts_with("failed expression"));
+    assert_eq!(why(deploy(&world, "a", 2).await), "");
+}

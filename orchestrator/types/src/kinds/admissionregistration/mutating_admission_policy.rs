@@ -1,0 +1,60 @@
+//! MutatingAdmissionPolicy: expressions that say how an object is changed before it is stored.
+
+use serde_json::Value;
+
+use super::validating_admission_policy::{Policy, of_cluster, said};
+use crate::GroupResource;
+use crate::resource::Definition;
+use crate::schema::{Mark, by};
+use crate::validation::{Path, Report, items, text};
+
+/// `mutatingadmissionpolicies.admissionregistration.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicies");
+
+const MERGE: &[Mark] = &[("MutatingAdmissionPolicySpec", "matchConditions", by("name"))];
+/// And the field that each has its expression in.
+const PATCH_TYPES: [(&str, &str); 2] =
+    [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let rules = Policy { list: "mutations", column: "Mutations", validate_own };
+    let definition = of_cluster(Definition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
+    Definition { merge_marks: MERGE, ..definition }
+}
+
+fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    no_deletions(report, &path.child("matchConstraints"), &spec["matchConstraints"]);
+    let again = path.child("reinvocationPolicy");
+    match text(spec, "reinvocationPolicy") {
+        "" => report.required(&again, ""),
+        _ => report.one_of(&again, &spec["reinvocationPolicy"], &["IfNeeded", "Never"]),
+    }
+    let (list, mutations) = (path.child("mutations"), items(spec, "mutations"));
+    if mutations.is_empty() {
+        report.required(&list, "mutations must contain at least one item");
+    }
+    for (index, mutation) in mutations.iter().enumerate() {
+        let (path, chosen) = (list.index(index), text(mutation, "patchType"));
+        report.one_of(&path.child("patchType"), &chosen.into(), &PATCH_TYPES.map(|(name, _)| name));
+        for (name, field) in PATCH_TYPES {
+            if name == chosen {
+                said(report, &path.child(field), &mutation[field], "expression");
+            } else if !mutation[field].is_null() {
+                let detail = format!("must not be specified when patchType is {chosen}");
+                report.forbidden(&path.child(field), &detail);
+            }
+        }
+    }
+}
+
+/// A deletion has no object to change.
+pub(super) fn no_deletions(report: &mut Report, path: &Path<'_>, resources: &Value) {
+    for (index, rule) in items(resources, "resourceRules").iter().enumerate() {
+        if let Some(delete) = items(rule, "operations").iter().find(|it| *it == "DELETE") {
+            let supported = ["*", "CONNECT", "CREATE", "UPDATE"];
+            let rules = path.child("resourceRules");
+            report.not_supported(&rules.index(index).child("operations"), delete, &supported);
+        }
+    }
+}

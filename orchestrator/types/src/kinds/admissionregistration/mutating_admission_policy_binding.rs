@@ -1,0 +1,26 @@
+//! MutatingAdmissionPolicyBinding: where a policy changes objects, and with which parameters.
+
+use serde_json::Value;
+
+use super::mutating_admission_policy::no_deletions;
+use super::validating_admission_policy::of_cluster;
+use super::validating_admission_policy_binding::Binding;
+use crate::GroupResource;
+use crate::resource::Definition;
+use crate::validation::{Path, Report};
+
+/// `mutatingadmissionpolicybindings.admissionregistration.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicybindings");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    of_cluster(Definition::new(
+        RESOURCE,
+        "MutatingAdmissionPolicyBinding",
+        Binding { validate_own },
+    ))
+}
+
+fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    no_deletions(report, &path.child("matchResources"), &spec["matchResources"]);
+}

@@ -1,0 +1,153 @@
+//! ValidatingAdmissionPolicy: expressions that a request has to make true. Nothing follows from one until it is bound.
+//!
+//! What it has in common with policies that change objects is here too. Whether expressions compile is asked by the API, of the
+//! process that runs them.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::matching;
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::schema::{Mark, by};
+use crate::table::{AGE, Column, NAME, UNSET, integer, name, since_creation, string};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, defaults, names};
+
+/// `validatingadmissionpolicies.admissionregistration.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("admissionregistration.k8s.io", "validatingadmissionpolicies");
+
+/// The lists of rules of a `MatchResources`.
+pub(super) const RULES: [&str; 2] = ["resourceRules", "excludeResourceRules"];
+const MERGE: &[Mark] = &[
+    ("ValidatingAdmissionPolicySpec", "matchConditions", by("name")),
+    ("ValidatingAdmissionPolicySpec", "variables", by("name")),
+];
+const REASONS: [&str; 4] = ["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"];
+/// As in Kubernetes.
+const MOST_ANNOTATIONS: usize = 20;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let rules = Policy { list: "validations", column: "Validations", validate_own };
+    Definition {
+        subresources: vec![Subresource::status()],
+        merge_marks: MERGE,
+        ..of_cluster(Definition::new(RESOURCE, "ValidatingAdmissionPolicy", rules))
+    }
+}
+
+/// What policies and bindings are alike in.
+pub(super) fn of_cluster(mut definition: Definition) -> Definition {
+    definition.names.categories = vec!["api-extensions".into()];
+    Definition { scope: Scope::Cluster, counts_generations: true, ..definition }
+}
+
+/// The rules of both kinds of policies.
+pub(super) struct Policy {
+    /// The field of what it does.
+    pub(super) list: &'static str,
+    pub(super) column: &'static str,
+    /// Of the spec.
+    pub(super) validate_own: fn(&mut Report, &Path<'_>, &Value),
+}
+
+impl Rules for Policy {
+    fn set_defaults(&self, object: &mut Value) {
+        let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
+        defaults::text(spec, "failurePolicy", "Fail");
+        if let Some(constraints) = spec.get_mut("matchConstraints").and_then(Value::as_object_mut) {
+            matching::set_defaults(constraints, &RULES);
+        }
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        report.one_of(&path.child("failurePolicy"), &spec["failurePolicy"], &["Fail", "Ignore"]);
+        if !spec["paramKind"].is_null() {
+            for field in ["apiVersion", "kind"] {
+                said(report, &path.child("paramKind"), &spec["paramKind"], field);
+            }
+        }
+        let (place, constraints) = (path.child("matchConstraints"), &spec["matchConstraints"]);
+        if constraints.is_null() {
+            report.required(&place, "");
+        } else if items(constraints, "resourceRules").is_empty() {
+            report.required(&place.child("resourceRules"), "");
+        }
+        matching::validate(report, &place, constraints, &RULES);
+        matching::conditions(report, &path, spec);
+        variables(report, &path.child("variables"), items(spec, "variables"));
+        (self.validate_own)(report, &path, spec);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        let parameters = string("ParamKind", "Of which kind its parameters are.");
+        vec![NAME, integer(self.column, "How many it has."), parameters, AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let parameters = match &object["spec"]["paramKind"] {
+            Value::Null => UNSET.to_owned(),
+            kind => format!("{}/{}", text(kind, "apiVersion"), text(kind, "kind")),
+        };
+        let count = items(&object["spec"], self.list).len();
+        vec![name(object), count.into(), parameters.into(), since_creation(object, now)]
+    }
+}
+
+/// A text must be there, and more than spaces.
+pub(super) fn said(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
+    if text(owner, field).trim().is_empty() {
+        report.required(&path.child(field), "");
+    }
+}
+
+fn variables(report: &mut Report, path: &Path<'_>, all: &[Value]) {
+    let identifier = |name: &str| {
+        let is_one = name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+            && !name.starts_with(|it: char| it.is_ascii_digit());
+        Vec::from_iter((!is_one).then(|| "name is not a valid CEL identifier".to_owned()))
+    };
+    let mut seen = BTreeSet::new();
+    for (index, variable) in all.iter().enumerate() {
+        let path = path.index(index);
+        report.name(&path.child("name"), &variable["name"], identifier);
+        if !seen.insert(text(variable, "name")) {
+            report.duplicate(&path.child("name"), text(variable, "name"));
+        }
+        said(report, &path, variable, "expression");
+    }
+}
+
+fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let (validations, annotations) = (items(spec, "validations"), items(spec, "auditAnnotations"));
+    let list = path.child("validations");
+    if validations.is_empty() && annotations.is_empty() {
+        report.required(&list, "validations or auditAnnotations must contain at least one item");
+    }
+    for (index, validation) in validations.iter().enumerate() {
+        let (path, message) = (list.index(index), text(validation, "message"));
+        said(report, &path, validation, "expression");
+        if message.trim().contains(['\n', '\r']) {
+            report.invalid(&path.child("message"), message, "message must not contain line breaks");
+        }
+        report.one_of(&path.child("reason"), &validation["reason"], &REASONS);
+    }
+    let (list, mut seen) = (path.child("auditAnnotations"), BTreeSet::new());
+    if annotations.len() > MOST_ANNOTATIONS {
+        report.too_many(&list, annotations.len(), MOST_ANNOTATIONS);
+    }
+    for (index, annotation) in annotations.iter().enumerate() {
+        let path = list.index(index);
+        // It will stand behind the policy's name and a slash.
+        report.name(&path.child("key"), &annotation["key"], |key| {
+            names::qualified_name(&format!("policy/{key}"))
+        });
+        if !seen.insert(text(annotation, "key")) {
+            report.duplicate(&path.child("key"), text(annotation, "key"));
+        }
+        said(report, &path, annotation, "valueExpression");
+    }
+}

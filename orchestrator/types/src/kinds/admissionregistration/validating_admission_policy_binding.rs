@@ -1,0 +1,99 @@
+//! ValidatingAdmissionPolicyBinding: where a policy counts, with which parameters, and what follows if it is broken.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::matching;
+use super::validating_admission_policy::{RULES, of_cluster};
+use crate::resource::{Definition, Rules};
+use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
+use crate::validation::selector::label_selector;
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, LabelSelector, names};
+
+/// `validatingadmissionpolicybindings.admissionregistration.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("admissionregistration.k8s.io", "validatingadmissionpolicybindings");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let rules = Binding { validate_own: actions };
+    of_cluster(Definition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
+}
+
+/// The rules of both kinds of bindings.
+pub(super) struct Binding {
+    /// Of the spec.
+    pub(super) validate_own: fn(&mut Report, &Path<'_>, &Value),
+}
+
+impl Rules for Binding {
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(Value::Object(resources)) = object.pointer_mut("/spec/matchResources") {
+            matching::set_defaults(resources, &RULES);
+        }
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        report.name(&path.child("policyName"), &spec["policyName"], names::dns_subdomain);
+        matching::validate(report, &path.child("matchResources"), &spec["matchResources"], &RULES);
+        if !spec["paramRef"].is_null() {
+            parameters(report, &path.child("paramRef"), &spec["paramRef"]);
+        }
+        (self.validate_own)(report, &path, spec);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        let policy = string("PolicyName", "Which policy it binds.");
+        vec![NAME, policy, string("ParamRef", "Where the parameters are."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let reference = &object["spec"]["paramRef"];
+        let parameters = match (text(reference, "namespace"), text(reference, "name")) {
+            _ if reference.is_null() => UNSET.to_owned(),
+            (_, "") => LabelSelector::from_object(&reference["selector"])
+                .map(|selector| selector.to_string())
+                .unwrap_or_default(),
+            ("", named) => format!("*/{named}"),
+            (namespace, named) => format!("{namespace}/{named}"),
+        };
+        let policy = table::text(object, &["spec", "policyName"], "");
+        vec![name(object), policy, parameters.into(), since_creation(object, now)]
+    }
+}
+
+fn parameters(report: &mut Report, path: &Path<'_>, reference: &Value) {
+    match (text(reference, "name"), &reference["selector"]) {
+        ("", Value::Null) => report.required(path, "one of name or selector must be specified"),
+        ("", selector) => label_selector(report, &path.child("selector"), selector),
+        (name, Value::Null) => report.reasons(&path.child("name"), name, names::path_segment(name)),
+        _ => report.forbidden(&path.child("name"), "name and selector are mutually exclusive"),
+    }
+    if !text(reference, "namespace").is_empty() {
+        report.name(&path.child("namespace"), &reference["namespace"], names::dns_label);
+    }
+    let (path, action) =
+        (path.child("parameterNotFoundAction"), &reference["parameterNotFoundAction"]);
+    if action.is_null() {
+        report.required(&path, "");
+    }
+    report.one_of(&path, action, &["Allow", "Deny"]);
+}
+
+fn actions(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let (path, all) = (path.child("validationActions"), items(spec, "validationActions"));
+    if all.is_empty() {
+        report.required(&path, "at least one validation action is required");
+    }
+    let mut seen = std::collections::BTreeSet::new();
+    for (index, action) in all.iter().enumerate() {
+        report.one_of(&path.index(index), action, &["Audit", "Deny", "Warn"]);
+        if !seen.insert(action.as_str().unwrap_or_default()) {
+            report.duplicate(&path.index(index), action.clone());
+        }
+    }
+    if seen.contains("Deny") && seen.contains("Warn") {
+        report.invalid(&path, all.to_vec(), "must not contain both Deny and Warn");
+    }
+}
