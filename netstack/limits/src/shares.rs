@@ -74,6 +74,24 @@ impl<Who: Ord + Clone> Share<Who> {
         self.amount.fetch_add(more, Ordering::Relaxed);
         true
     }
+
+    /// Whose it is.
+    pub fn who(&self) -> &Who {
+        &self.who
+    }
+
+    /// Takes more for the same one, to be given back by itself.
+    #[must_use]
+    pub fn beside(&self, amount: usize) -> Option<Self> {
+        self.shares.take(self.who.clone(), amount)
+    }
+
+    /// All that this has, to be given back by itself; this has nothing then.
+    #[must_use]
+    pub fn hand_over(&self) -> Self {
+        let amount = AtomicUsize::new(self.amount.swap(0, Ordering::Relaxed));
+        Self { shares: self.shares.clone(), who: self.who.clone(), amount }
+    }
 }
 
 impl<Who: Ord + Clone> Drop for Share<Who> {

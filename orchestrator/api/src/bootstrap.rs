@@ -1,14 +1,16 @@
 //! The objects that every cluster has before anybody asks: four namespaces, two priority classes, the default roles with their
-//! bindings, the range of Services' addresses, and the Service through which pods reach the API, with its endpoints in both forms. Made
-//! through the pipeline like everything else; what is there already stays, and roles get what this version adds to them.
+//! bindings, flow schemas with their levels, the range of Services' addresses, and the Service through which pods reach the API, with its
+//! endpoints in both forms. Made through the pipeline like everything else; what is there already stays, and roles get what this
+//! version adds to them.
 
 use std::net::IpAddr;
 
 use podium_types::kind::resources;
 use podium_types::kinds::core::endpoints;
+use podium_types::kinds::flowcontrol::standard;
 use podium_types::kinds::networking::service_cidr;
 use podium_types::kinds::scheduling::priority_class::SYSTEM;
-use podium_types::{ObjectKey, namespace};
+use podium_types::{ObjectKey, Step, namespace};
 use serde_json::{Value, json};
 
 use crate::auth::User;
@@ -42,6 +44,7 @@ pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Resul
         create(pipeline, &key, object).await?;
     }
     ensure_roles(pipeline).await?;
+    ensure_flows(pipeline).await;
     let key = ObjectKey::new(resources::SERVICE_CIDRS, "", service_cidr::DEFAULT);
     let range = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
@@ -87,6 +90,20 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
         }
     }
     Ok(())
+}
+
+/// Makes the flow schemas and priority levels that are missing. A cluster serves without them, so nothing here keeps it from being led.
+async fn ensure_flows(pipeline: &Pipeline) {
+    let state = pipeline.store().local();
+    let missing =
+        standard::objects().into_iter().filter(|(key, _)| state.get(&key.storage_key()).is_none());
+    let steps =
+        missing.map(|(key, object)| Step::Create { resource: key.resource, object }).collect();
+    for made in calls::make_all(pipeline, &user(), steps).await {
+        if let Some(status) = made.err().filter(|status| status.reason != "AlreadyExists") {
+            tracing::warn!("a flow schema or its level is missing: {}", status.message);
+        }
+    }
 }
 
 fn user() -> User {

@@ -10,6 +10,7 @@
 //!
 //! Lists and watches are streamed: an answer is never in memory as a whole, and a slow client holds up nobody. What clients may
 //! make the server hold is bounded for each class of them ([`Limits`]), and no body is read of somebody who may not send it.
+//! Between route and answer, requests take `turns`.
 
 mod activity;
 mod aside;
@@ -39,6 +40,7 @@ mod pod_streams;
 mod port_forward;
 mod proxy;
 mod query;
+mod quiet;
 mod receive;
 mod recovery;
 mod reply;
@@ -47,11 +49,14 @@ mod route;
 mod shape;
 mod socket;
 mod spdy;
+mod turns;
 mod watching;
 mod websocket;
 
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
+use http::request::Parts;
 use http::{HeaderMap, Method, Request};
 use hyper::body::Incoming;
 use tokio::sync::watch;
@@ -68,9 +73,10 @@ use crate::streams::PodStreams;
 use clients::{Clients, Memory};
 use query::Query;
 use route::Route;
+use turns::Turns;
 
 pub use health::{GIT_VERSION, version};
-pub use limits::{Allowance, Limits};
+pub use limits::{Allowance, Limits, Seating};
 pub use listen::{ServeError, TlsParts, serve, tls_config};
 pub(crate) use proxy::endpoints;
 pub use recovery::Recovery;
@@ -86,6 +92,7 @@ pub struct Server {
     machines: OnceLock<Arc<dyn MachineStreams>>,
     certifier: OnceLock<Arc<dyn Certifier>>,
     clients: Clients,
+    turns: Turns,
     /// Turns true when streams are to end.
     closing: watch::Sender<bool>,
 }
@@ -151,6 +158,7 @@ impl Server {
             machines: OnceLock::new(),
             certifier: OnceLock::new(),
             clients,
+            turns: Turns::new(limits.seating),
             closing,
         })
     }
@@ -177,6 +185,12 @@ impl Server {
     #[must_use]
     pub fn strangers_memory_bytes(&self) -> usize {
         self.clients.strangers_memory_bytes()
+    }
+
+    /// How many requests wait for their turn.
+    #[must_use]
+    pub fn requests_waiting(&self) -> usize {
+        self.turns.waiting()
     }
 
     /// Ends all watches and logs that go on. New ones end at once.
@@ -207,25 +221,43 @@ impl Server {
         if let Some(open) = self.open_path.as_ref().filter(|open| open.path == context.path) {
             return answer_open(open, &context);
         }
-        let answer = match &route {
+        let turn = self.turns.of(&context, &route, &self.pipeline.store().local());
+        if let Err(status) = turn.begin().await {
+            receive::discard(incoming, &user, self.clients.limits.refused_body).await;
+            return turn.end(reply::status(&status));
+        }
+        let reply = turn.work(pin!(self.answer(&context, &route, &parts, incoming))).await;
+        turn.end(reply)
+    }
+
+    /// Answers a request whose turn it is.
+    async fn answer(
+        &self,
+        context: &Context<'_>,
+        route: &Route,
+        parts: &Parts,
+        incoming: Incoming,
+    ) -> Reply {
+        let memory = context.memory;
+        let answer = match route {
             Route::Resource(path) if path.streams() => {
                 let request = Request::from_parts(parts.clone(), incoming);
-                self.handle_stream(&context, path, request).await
+                self.handle_stream(context, path, request).await
             }
             Route::Resource(path) if path.asks_machine() => {
                 let request = Request::from_parts(parts.clone(), incoming);
-                self.handle_machine(&context, path, request).await
+                self.handle_machine(context, path, request).await
             }
-            Route::Resource(path) if path.is_measured() => self.metrics(&context, path).await,
+            Route::Resource(path) if path.is_measured() => self.metrics(context, path).await,
             Route::Resource(path) if path.certifies() => {
-                self.certify(&context, path, incoming).await
+                self.certify(context, path, incoming).await
             }
             Route::Resource(path) if path.is_proxy() => {
                 let request = Request::from_parts(parts.clone(), incoming);
-                self.handle_proxy(&context, path, request).await
+                self.handle_proxy(context, path, request).await
             }
             Route::Resource(path) => {
-                let answer = self.handle_resource(&context, path, incoming).await;
+                let answer = self.handle_resource(context, path, incoming).await;
                 let answer = answer.map(|reply| compress::fit(reply, &parts.headers, memory));
                 let watches = parts.method == Method::GET && context.query.flag("watch");
                 match watches && websocket::is_asked(&parts.headers) {
@@ -234,7 +266,7 @@ impl Server {
                 }
             }
             other => {
-                let answer = self.handle_path(&context, other).await;
+                let answer = self.handle_path(context, other).await;
                 answer.map(|reply| compress::fit(reply, &parts.headers, memory))
             }
         };

@@ -22,6 +22,7 @@ pub mod calls;
 pub mod certifier;
 pub mod client;
 pub mod expressions;
+mod fairness;
 pub mod http;
 pub mod machines;
 mod memory;

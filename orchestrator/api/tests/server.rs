@@ -50,6 +50,8 @@ mod custom;
 mod deleted;
 #[path = "server/encodings.rs"]
 mod encodings;
+#[path = "server/fairness.rs"]
+mod fairness;
 #[path = "server/leaderless.rs"]
 mod leaderless;
 #[path = "server/lifecycle.rs"]
@@ -60,6 +62,8 @@ mod limits;
 mod machines;
 #[path = "server/proxy.rs"]
 mod proxy;
+#[path = "server/scheduler.rs"]
+mod scheduler;
 #[path = "server/secrecy.rs"]
 mod secrecy;
 #[path = "server/sockets.rs"]

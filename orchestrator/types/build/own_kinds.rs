@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+const CLIENT_CONFIG: &str = "#/$defs/io.k8s.api.admissionregistration.v1.WebhookClientConfig";
 const CONDITION: &str = "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.Condition";
 const METADATA: &str = "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const METRICS: &str = "io.k8s.metrics.pkg.apis.metrics.v1beta1";
@@ -30,6 +31,11 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("OsWindow", os_window()),
         ("OsFailure", os_failure()),
         ("Person", person()),
+        ("SchedulerProfile", scheduler_profile()),
+        ("SchedulerProfileSpec", scheduler_profile_spec()),
+        ("SchedulerWeights", scheduler_weights()),
+        ("Extender", extender()),
+        ("ExtenderResource", extender_resource()),
     ];
     all.into_iter().map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
 }
@@ -315,6 +321,71 @@ fn os_failure() -> Value {
         &json!({
             "machine": text("The machine."),
             "reason": text("Why, in the machine's words."),
+        }),
+    )
+}
+
+fn scheduler_profile() -> Value {
+    object(
+        "SchedulerProfile says how the cluster's scheduler places the pods that have its name as their schedulerName.",
+        &json!({
+            "apiVersion": text("The version of this representation: podium.dev/v1."),
+            "kind": text("The kind of this object: SchedulerProfile."),
+            "metadata": {"$ref": METADATA, "description": "Standard object metadata; the name is the schedulerName."},
+            "spec": own("SchedulerProfileSpec", "How pods are placed."),
+        }),
+    )
+}
+
+fn scheduler_profile_spec() -> Value {
+    object(
+        "SchedulerProfileSpec says which of the nodes that fit is the best, and who else is asked.",
+        &json!({
+            "strategy": text("LeastAllocated prefers empty nodes and spreads workloads; MostAllocated fills nodes. Default: LeastAllocated."),
+            "weights": own("SchedulerWeights", "How much each part of a node's score counts."),
+            "extenders": list(&json!({"$ref": "#/$defs/dev.podium.v1.Extender"}), "Servers that are asked about each pod, in this order."),
+        }),
+    )
+}
+
+fn scheduler_weights() -> Value {
+    object(
+        "SchedulerWeights says how much each part of a node's score counts, from 0 to 100.",
+        &json!({
+            "taints": number("int32", "That the node has no PreferNoSchedule taint against the pod. Default: 3."),
+            "nodeAffinity": number("int32", "What the pod prefers of nodes. Default: 2."),
+            "podAffinity": number("int32", "Which pods it prefers to be near, or far from. Default: 3."),
+            "spread": number("int32", "That few pods like it are there. Default: 2."),
+            "resources": number("int32", "How empty the node is, or how full. Default: 1."),
+            "images": number("int32", "That the node has its images; counts a tenth of the others. Default: 1."),
+        }),
+    )
+}
+
+fn extender() -> Value {
+    object(
+        "Extender is a server that speaks the protocol of Kubernetes' scheduler extenders.",
+        &json!({
+            "name": text("What it is called in messages."),
+            "clientConfig": {"$ref": CLIENT_CONFIG, "description": "Where it is. A verb is added to the path."},
+            "filterVerb": text("Where it says which nodes will do; it is not asked that without."),
+            "prioritizeVerb": text("Where it gives nodes from 0 to 10 points; it is not asked that without."),
+            "bindVerb": text("Where it is told to bind the pod itself. One extender of a profile may have this."),
+            "weight": number("int32", "How much its points count, from 1 to 100. Default: 1."),
+            "ignorable": flag("Whether pods are placed without its filter when that fails."),
+            "nodeCacheCapable": flag("Whether it is sent the names of nodes instead of the Nodes."),
+            "managedResources": list(&json!({"$ref": "#/$defs/dev.podium.v1.ExtenderResource"}), "It is asked only about pods that request one of these; about all if there are none."),
+            "httpTimeout": text("How long one call may take, 30s at most. Default: 5s."),
+        }),
+    )
+}
+
+fn extender_resource() -> Value {
+    object(
+        "ExtenderResource is an extended resource that an extender manages.",
+        &json!({
+            "name": text("Such as example.com/gpu."),
+            "ignoredByScheduler": flag("Whether the scheduler leaves it to the extender to see that a node has enough of it."),
         }),
     )
 }

@@ -92,6 +92,10 @@ kinds! {
     discovery {
         ENDPOINT_SLICES = endpoint_slice: discovery::v1::EndpointSlice;
     }
+    flowcontrol with standard {
+        FLOW_SCHEMAS = flow_schema: flowcontrol::v1::FlowSchema;
+        PRIORITY_LEVELS = priority_level: flowcontrol::v1::PriorityLevelConfiguration;
+    }
     node {
         RUNTIME_CLASSES = runtime_class: node::v1::RuntimeClass;
     }
@@ -109,5 +113,6 @@ kinds! {
         CLUSTER_UPGRADES = cluster_upgrade;
         MACHINES = machine;
         PEOPLE = person;
+        SCHEDULER_PROFILES = scheduler_profile;
     }
 }

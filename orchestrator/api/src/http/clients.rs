@@ -24,6 +24,8 @@ type Closer = oneshot::Sender<Infallible>;
 /// See the module.
 pub(super) struct Clients {
     pub(super) limits: Limits,
+    /// The memory of watches that have nothing to tell.
+    pub(super) watches: Shares<String>,
     strangers: Strangers<Closer>,
     strangers_memory: Shares<String>,
     users: Class,
@@ -75,6 +77,7 @@ impl Class {
 impl Clients {
     pub(super) fn new(limits: Limits) -> Self {
         Self {
+            watches: Shares::new(limits.watches_bytes),
             strangers: Strangers::new(limits.strangers.connections),
             strangers_memory: Shares::new(limits.strangers.memory_bytes),
             users: Class::new(limits.users),

@@ -1,7 +1,7 @@
 //! How much of this server its clients may take: all numbers, and what they are reckoned from.
 //!
 //! A voter has to serve with 512 MiB, of which its store and the system take some 200. What all clients together can make it hold
-//! is below 160 MiB, and strangers can make it hold less than 21 of them:
+//! is below 224 MiB, and strangers can make it hold less than 21 of them:
 //!
 //! | who | connections | memory |
 //! |---|---|---|
@@ -10,8 +10,9 @@
 //! | people | 192, 64 each | 24 MiB, 16 MiB each |
 //! | nodes | 192, 8 each | 32 MiB, 16 MiB each |
 //! | administrators | 192 | 64 MiB |
+//! | watches of anybody that have nothing to tell | | 64 MiB, 48 MiB each |
 //!
-//! Each row is a store of its own, so nobody can use up what is kept for others.
+//! Each row is a store of its own, so nobody can use up what is kept for others. A watch that finds no room in the last stays in its client's.
 
 use std::time::Duration;
 
@@ -27,8 +28,10 @@ pub(super) const BODY_WEIGHT: usize = 4;
 pub(super) const REFUSED_BYTES: usize = 2 * BODY_BYTES;
 /// The same for strangers. Reading costs time that others want, and who has forgotten to say who it is sends something small first.
 pub(super) const REFUSED_STRANGER_BYTES: usize = 64 * 1024;
-/// What a request takes beside its body: its headers, its task, and what waits to be sent. A watch takes no more.
+/// What a request takes beside its body: its headers, its task, and what waits to be sent.
 pub(super) const REQUEST_BYTES: usize = 64 * 1024;
+/// What is left of that while a watch has nothing to tell: its task, its stream, and its place in the history.
+pub(super) const WATCH_BYTES: usize = 4 * 1024;
 /// What of an answer may wait for its client; more is only made when that is gone.
 pub(super) const UNSENT_BYTES: usize = 32 * 1024;
 /// What one HTTP/2 stream, and one connection, may send ahead of being read.
@@ -61,6 +64,10 @@ pub struct Limits {
     pub nodes: Allowance,
     /// Who may do everything: there has to be a way in when everything else is used up.
     pub administrators: Allowance,
+    /// Memory for watches that have nothing to tell, whosever they are.
+    pub watches_bytes: Bounds,
+    /// How many requests are worked on at once.
+    pub seating: Seating,
     /// For the TLS handshake. A slow machine takes some 100 ms, a lost packet is repeated after a second.
     pub handshake: Duration,
     /// For a whole body: the largest in this time is 50 kB a second.
@@ -69,6 +76,18 @@ pub struct Limits {
     pub refused_body: Duration,
     /// An answer of which the client has taken nothing for so long is given up. People read long lists with a pager.
     pub stall: Duration,
+}
+
+/// The seats that priority levels share.
+#[derive(Clone, Copy, Debug)]
+pub struct Seating {
+    /// How many there are. Most requests wait for the store most of their time, which commits dozens together.
+    pub seats: u64,
+    /// A request that has had its seats for so long, and waits for something, loses them to those who wait for seats. It is longer than a
+    /// commit, and all that a hanging webhook costs others.
+    pub patience: Duration,
+    /// A request that could not begin for so long is refused; Kubernetes' time.
+    pub wait: Duration,
 }
 
 /// What one class of clients may take.
@@ -132,6 +151,12 @@ impl Default for Limits {
                 ..known
             },
             administrators: known,
+            watches_bytes: bounds(64 * MIB, 48 * MIB),
+            seating: Seating {
+                seats: 128,
+                patience: Duration::from_millis(50),
+                wait: Duration::from_secs(15),
+            },
             handshake: Duration::from_secs(5),
             body: Duration::from_secs(60),
             refused_body: Duration::from_secs(2),
@@ -157,7 +182,7 @@ mod tests {
         let Limits { strangers, users, people, nodes, administrators, .. } = Limits::default();
         let all = [strangers, users, people, nodes, administrators];
         let memory: usize = all.iter().map(|class| class.memory_bytes.all).sum();
-        assert!(memory < 160 * MIB, "{memory}");
+        assert!(memory + Limits::default().watches_bytes.all < 224 * MIB, "{memory}");
         // A TLS session with its buffers takes some 100 kB at most.
         let heads = strangers.head_bytes as usize + 100 * 1024;
         let heads = heads + NEWCOMER_STREAMS as usize * REFUSED_STREAM_BYTES;

@@ -11,6 +11,7 @@ use podium_types::resource::Question;
 use podium_types::{Propagation, Resource, object};
 use serde_json::json;
 
+use super::quiet::Quiet;
 use super::reply::{self, Reply};
 use super::route::ResourcePath;
 use super::shape::{Include, View};
@@ -208,7 +209,9 @@ impl Server {
         let collection = Target { name: "", ..target };
         let watcher = self.pipeline.watch(context.user, &collection, &options).await?;
         let timeout = query.number("timeoutSeconds")?.filter(|seconds| *seconds > 0);
+        let selector_bytes = options.label_selector.len() + options.field_selector.len();
         let wanted = watching::Wanted {
+            memory: Quiet::new(context.memory, &self.clients.watches, selector_bytes),
             view,
             resource: Arc::clone(&collection.resource),
             bookmarks: options.allow_bookmarks,

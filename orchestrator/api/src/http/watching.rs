@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_tungstenite::tungstenite::Message;
 
+use super::quiet::Quiet;
 use super::reply::{self, Reply};
 use super::shape::View;
 use super::websocket;
@@ -31,6 +32,7 @@ pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// What a watch needs on its way.
 struct Watching {
     watcher: Watcher,
+    memory: Quiet,
     view: View,
     resource: Arc<Resource>,
     clock: Arc<dyn Clock>,
@@ -50,6 +52,7 @@ enum State {
 
 /// What a watch is to look like.
 pub(super) struct Wanted {
+    pub(super) memory: Quiet,
     pub(super) view: View,
     pub(super) resource: Arc<Resource>,
     pub(super) bookmarks: bool,
@@ -66,6 +69,7 @@ pub(super) fn reply(
     let now = Instant::now();
     let watching = Watching {
         watcher,
+        memory: wanted.memory,
         view: wanted.view,
         resource: wanted.resource,
         clock,
@@ -114,11 +118,12 @@ impl Watching {
             if Instant::now() >= self.deadline {
                 return self.last();
             }
+            let may_settle = self.memory.is_new() && self.watcher.bookmark().is_some();
             // Events first: a bookmark must not overtake one.
             tokio::select! {
                 biased;
                 event = self.watcher.next() => return match event {
-                    Ok(event) => Some(self.line(&event)),
+                    Ok(event) => self.counted(&event).await,
                     Err(_) if self.watcher.is_over() => self.last(),
                     Err(status) => Some(self.error(&status)),
                 },
@@ -133,8 +138,15 @@ impl Watching {
                         return Some(self.line(&bookmark));
                     }
                 }
+                () = std::future::ready(()), if may_settle => self.memory.settle(),
             }
         }
+    }
+
+    /// The line of an event, when there is memory for it. Otherwise the watch ends before it, and its client goes on from there.
+    async fn counted(&mut self, event: &WatchEvent) -> Option<Bytes> {
+        let count = self.memory.room(event.object.stored_bytes()).await?;
+        Some(count(self.line(event)))
     }
 
     /// The time is over: a client that takes bookmarks learns how far it has come.

@@ -198,6 +198,8 @@ impl Changes {
         if let Some(record) = self.initial.pop_front() {
             return Ok(Change { before: None, revision: record.mod_revision, after: Some(record) });
         }
+        // A watch lasts, and one client may have thousands.
+        self.initial.shrink_to_fit();
         let watch = self.watch.as_mut().map_err(|refused| refused.clone())?;
         loop {
             let event = match watch.next().await {

@@ -34,7 +34,8 @@ fn a_full_store_refuses_what_is_new_or_grows() {
     block_on(async {
         let (world, _) = full().await;
         let before = world.store.local().bytes();
-        let more = json!({"data": {"b": "x".repeat(10_000)}});
+        // More than a whole one of them, for which there was no room.
+        let more = json!({"data": {"b": "x".repeat(11_000)}});
         assert_eq!(told_of(world.merge(&config_key("0"), "", more).await).0, 507);
         let target = world.pipeline.collection(&resources::PODS, "default").expect("served");
         let controller = User::system("controller:replicaset");

@@ -50,6 +50,11 @@ fn example(resource: &str) -> Value {
             "regarding": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "Started", "action": "Starting",
             "eventTime": "2026-11-21T10:00:00.000000Z", "type": "Normal", "reportingController": "a.b/c", "reportingInstance": "i",
         }),
+        "flowschemas" => json!({"spec": {"priorityLevelConfiguration": {"name": "system"}}}),
+        "prioritylevelconfigurations" => {
+            json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}})
+        }
+        "schedulerprofiles" => json!({"spec": {"strategy": "MostAllocated"}}),
         "ipaddresses" => json!({"spec": {"parentRef": {"resource": "gateways", "name": "g"}}}),
         "limitranges" => json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}}),
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => json!({}),

@@ -160,7 +160,9 @@ async fn members_do_not_wait_behind_strangers_on_one_thread() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_too_much_under_way_is_told_when_to_come_back() {
-    let limits = Limits::default();
+    let mut limits = Limits::default();
+    // So watches keep what they have.
+    limits.watches_bytes.all = 0;
     let mut administrators = limits.administrators;
     administrators.memory_bytes.each = 2 * REQUEST_BYTES;
     let server = within(Limits { administrators, refused_body: SHORT, ..limits }).await;

@@ -13,6 +13,7 @@ use crate::kind::Kind;
 use crate::kinds;
 use crate::kinds::podium::cluster_upgrade::ClusterUpgrade;
 use crate::kinds::podium::machine::Machine;
+use crate::kinds::podium::scheduler_profile::SchedulerProfile;
 use crate::kinds::typed::{Visitor, visit_all};
 use crate::object::{from_value, to_value};
 
@@ -100,6 +101,7 @@ impl Visitor for Survival {
 fn an_object_with_every_field_survives_decoding_and_its_typed_view() {
     visit_all(&mut Survival);
     survives::<Machine>(kind_of::<Machine>());
+    survives::<SchedulerProfile>(&Kind::built_in("podium.dev", "v1", "SchedulerProfile"));
     survives::<ClusterUpgrade>(&Kind::built_in("podium.dev", "v1", "ClusterUpgrade"));
     survives::<autoscaling::v1::Scale>(&Kind::built_in("autoscaling", "v1", "Scale"));
     let request = Kind::built_in("authentication.k8s.io", "v1", "TokenRequest");

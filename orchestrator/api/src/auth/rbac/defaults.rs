@@ -249,6 +249,7 @@ fn for_programs() -> [Value; 6] {
     };
     let mut scheduler = vec![
         events(),
+        on(&["create", "patch", "update"], "events.k8s.io", &["events"]),
         scheduler_lease,
         on(CREATE, "coordination.k8s.io", &["leases"]),
         on(READ, "", &["namespaces", "nodes", "replicationcontrollers", "services"]),
@@ -257,6 +258,7 @@ fn for_programs() -> [Value; 6] {
         on(CREATE, "", &["bindings", "pods/binding"]),
         on(&["patch", "update"], "", &["pods/status"]),
         on(READ, "apps", &["replicasets", "statefulsets"]),
+        on(READ, "resource.k8s.io", &["deviceclasses", "resourceclaims", "resourceslices"]),
         on(READ, "policy", &["poddisruptionbudgets"]),
         on(
             READ,

@@ -54,6 +54,9 @@ impl Following {
             self.converting = None;
             self.ready = converted?;
         }
+        if self.ready.is_empty() {
+            self.ready.shrink_to_fit();
+        }
         Ok(self.ready.pop_front())
     }
 

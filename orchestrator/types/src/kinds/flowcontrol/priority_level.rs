@@ -1,0 +1,158 @@
+//! PriorityLevelConfiguration: a share of a server's seats, and what becomes of requests that find none free.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::standard::{self, CATCH_ALL, EXEMPT};
+use crate::GroupResource;
+use crate::defaults::{absent, nonzero};
+use crate::object::{self, map_of};
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::schema::{Mark, by};
+use crate::table::{self, AGE, Column, NAME, NONE, name, since_creation, string};
+use crate::validation::{Path, Report, text};
+
+/// `prioritylevelconfigurations.flowcontrol.apiserver.k8s.io`
+pub const RESOURCE: GroupResource =
+    GroupResource::new("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations");
+
+const MERGE: &[Mark] = &[("PriorityLevelConfigurationStatus", "conditions", by("type"))];
+const QUEUING: &str = "/spec/limited/limitResponse/queuing";
+/// Kubernetes' limit. A queue takes no memory while it is not used.
+const MOST_QUEUES: i64 = 10_000_000;
+/// A hand is dealt from one hash, and evenly only if it needs no more bits of it.
+const HAND_BITS: f64 = 60.0;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        counts_generations: true,
+        merge_marks: MERGE,
+        ..Definition::new(RESOURCE, "PriorityLevelConfiguration", PriorityLevel)
+    }
+}
+
+struct PriorityLevel;
+
+impl Rules for PriorityLevel {
+    fn set_defaults(&self, object: &mut Value) {
+        for (part, shares) in [("/spec/limited", 30), ("/spec/exempt", 0)] {
+            if let Some(part) = object.pointer_mut(part).and_then(Value::as_object_mut) {
+                absent(part, "nominalConcurrencyShares", shares);
+                absent(part, "lendablePercent", 0);
+            }
+        }
+        if let Some(queuing) = object.pointer_mut(QUEUING).and_then(Value::as_object_mut) {
+            nonzero(queuing, "queues", 64);
+            nonzero(queuing, "handSize", 8);
+            nonzero(queuing, "queueLengthLimit", 50);
+        }
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({}));
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let kind = text(spec, "type");
+        if (object::name(object) == EXEMPT) != (kind == "Exempt") {
+            let detail = "must be 'Exempt' if and only if `name` is 'exempt'";
+            report.invalid(&path.child("type"), kind, detail);
+        }
+        let (own, other) = match kind {
+            "Exempt" => ("exempt", "limited"),
+            "Limited" => ("limited", "exempt"),
+            _ => return report.one_of(&path.child("type"), &json!(kind), &["Exempt", "Limited"]),
+        };
+        if !spec[other].is_null() {
+            report.forbidden(&path.child(other), &format!("must be nil if the type is {kind}"));
+        }
+        let (path, part) = (path.child(own), &spec[own]);
+        for field in ["nominalConcurrencyShares", "borrowingLimitPercent"] {
+            report.not_negative(&path.child(field), &part[field]);
+        }
+        if let Some(percent) = part["lendablePercent"].as_i64().filter(|it| !(0..=100).contains(it))
+        {
+            let detail = "must be between 0 and 100, inclusive";
+            report.invalid(&path.child("lendablePercent"), percent, detail);
+        }
+        match (kind, part.is_null()) {
+            ("Limited", true) => report.required(&path, "must not be empty when type is Limited"),
+            ("Limited", false) => {
+                response(report, &path.child("limitResponse"), &part["limitResponse"]);
+            }
+            _ => {}
+        }
+        if object::name(object) == CATCH_ALL {
+            standard::check_fixed(report, object, &standard::levels());
+        }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        standard::check_conditions(report, object);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Type", "Whether its requests need seats."),
+            string("NominalConcurrencyShares", "Its share of the seats."),
+            string("Queues", "How many queues it has."),
+            string("HandSize", "How many of them one flow may use."),
+            string("QueueLengthLimit", "How many requests may wait in one."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let cell = |pointer: &str| object.pointer(pointer).cloned().unwrap_or_else(|| json!(NONE));
+        vec![
+            name(object),
+            table::text(object, &["spec", "type"], ""),
+            cell("/spec/limited/nominalConcurrencyShares"),
+            cell(&format!("{QUEUING}/queues")),
+            cell(&format!("{QUEUING}/handSize")),
+            cell(&format!("{QUEUING}/queueLengthLimit")),
+            since_creation(object, now),
+        ]
+    }
+}
+
+fn response(report: &mut Report, path: &Path<'_>, response: &Value) {
+    let (within, queuing) = (path.child("queuing"), &response["queuing"]);
+    match (text(response, "type"), queuing.is_null()) {
+        ("Reject", true) => {}
+        ("Reject", false) => {
+            report.forbidden(&within, "must be nil if limited.limitResponse.type is not Queue");
+        }
+        ("Queue", true) => {
+            report.required(&within, "must not be empty if limited.limitResponse.type is Queue");
+        }
+        ("Queue", false) => queues(report, &within, queuing),
+        (other, _) => {
+            report.not_supported(&path.child("type"), &json!(other), &["Queue", "Reject"]);
+        }
+    }
+}
+
+fn queues(report: &mut Report, path: &Path<'_>, queuing: &Value) {
+    for field in ["queues", "handSize", "queueLengthLimit"] {
+        report.positive(&path.child(field), &queuing[field]);
+    }
+    let [queues, hand] = ["queues", "handSize"].map(|it| queuing[it].as_i64().unwrap_or_default());
+    let bits = ((queues as f64).log2() * hand as f64).ceil();
+    if queues > MOST_QUEUES {
+        let detail = format!("must not be greater than {MOST_QUEUES}");
+        report.invalid(&path.child("queues"), queues, &detail);
+    } else if hand > queues {
+        let detail = format!("should not be greater than queues ({queues})");
+        report.invalid(&path.child("handSize"), hand, &detail);
+    } else if bits > HAND_BITS {
+        let detail = format!(
+            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HAND_BITS}"
+        );
+        report.invalid(&path.child("handSize"), hand, &detail);
+    }
+}
