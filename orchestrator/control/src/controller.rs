@@ -18,6 +18,7 @@ use crate::disruption::DisruptionController;
 use crate::endpoint_slice::EndpointSliceController;
 use crate::endpoints::{EndpointsController, MirrorController};
 use crate::event_collector::EventCollector;
+use crate::flow_schema::FlowController;
 use crate::ip_address::AddressController;
 use crate::job::{JobController, JobPodRelease};
 use crate::leader_lease::LeaderLease;
@@ -53,6 +54,11 @@ pub trait Controller: Send + Sync {
     /// The keys whose plan may differ because pods have been measured.
     fn keys_for_measurement(&self, world: &World) -> Vec<ObjectKey> {
         let _ = world;
+        Vec::new()
+    }
+
+    /// The keys whose plan may differ because extenders have answered.
+    fn keys_for_answer(&self) -> Vec<ObjectKey> {
         Vec::new()
     }
 
@@ -123,6 +129,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(DisruptionController),
         Box::new(UpgradeController { leader: settings.leader.clone() }),
         Box::new(RoleAggregation),
+        Box::new(FlowController),
         Box::new(NamespaceController { root_ca_pem: settings.root_ca_pem.clone() }),
         Box::new(CustomKinds),
         Box::new(Collector),

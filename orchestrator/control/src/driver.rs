@@ -26,6 +26,7 @@
 //!    they said takes the living for dead.
 //! 7. Each [`Action::Measure`] is answered by one [`Input::Measured`], within seconds.
 //! 8. [`Input::Waiting`] says when a run begins to wait for a server of others, and when that is over.
+//! 9. Each [`Action::Consult`] is answered by one [`Input::Consulted`], within the time-outs of its extenders.
 //!
 //! # What the driver promises
 //!
@@ -54,6 +55,7 @@ use crate::controller::Controller;
 use crate::health::{Beat, Health};
 use crate::object::{Event, Typed};
 use crate::plan::{Deed, Report, Verb};
+use crate::scheduler::extenders::{Answer, Question};
 use crate::world::{Change, ObjectEvent, World};
 
 mod queue;
@@ -104,6 +106,8 @@ pub enum Input {
         /// The revision that was read.
         revision: u64,
     },
+    /// The answer to [`Action::Consult`].
+    Consulted(Answer),
     /// A node says that it lives. This is noted and nothing else is done, so it costs next to nothing.
     Heard(Beat),
     /// The answer to [`Action::Measure`], without the nodes that gave none.
@@ -161,6 +165,8 @@ pub enum Action {
         /// The calls.
         calls: Vec<Call>,
     },
+    /// Ask extenders of the scheduler about a pod.
+    Consult(Question),
     /// Make these calls, which do not depend on each other; nobody waits for their outcome.
     Report(Vec<Step>),
     /// Answer with [`Input::Fenced`].
@@ -298,6 +304,10 @@ impl Driver {
                 }
             }
             Input::Fenced { run, revision } => self.fenced(now, run, revision),
+            Input::Consulted(answer) => {
+                self.world.cases.hear(answer, now.monotonic);
+                ask(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
+            }
             Input::Heard(beat) => {
                 if let Some(health) = &mut self.health {
                     health.hear(beat, now.monotonic);
@@ -378,7 +388,10 @@ impl Driver {
             let family = |task: &TaskKey| controllers[task.controller].family(world, &task.key);
             let Some(task) = self.queue.start(family) else { return };
             let controller = &self.controllers[task.controller];
-            let plan = controller.plan(&self.world, &task.key, now);
+            let mut plan = controller.plan(&self.world, &task.key, now);
+            if let Some(errands) = plan.errands.take() {
+                actions.extend(self.world.cases.note(*errands).into_iter().map(Action::Consult));
+            }
             plans += 1 + plan.steps.len();
             if plan.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, plan.wake_after);

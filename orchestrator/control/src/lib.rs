@@ -34,6 +34,7 @@ pub mod driver;
 pub mod endpoint_slice;
 pub mod endpoints;
 pub mod event_collector;
+pub mod flow_schema;
 pub mod health;
 pub mod ip_address;
 pub mod job;

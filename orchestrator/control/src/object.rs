@@ -17,6 +17,7 @@ use podium_types::k8s::api::certificates::v1::CertificateSigningRequest;
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::k8s::api::core::v1::{ConfigMap, Endpoints, Namespace, Node, Service};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::k8s::api::flowcontrol::v1::FlowSchema;
 use podium_types::k8s::api::networking::v1::{IPAddress, ServiceCIDR};
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::k8s::api::rbac::v1::ClusterRole;
@@ -24,6 +25,7 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use podium_types::kind::resources;
 use podium_types::kinds;
 use podium_types::kinds::core::replication_controller::as_replica_set;
+use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
 use podium_types::{
     ClusterUpgrade, GroupResource, Machine, Notice, ObjectKey, Propagation, Regarding, Severity,
     Step,
@@ -96,6 +98,8 @@ pub enum View {
     Lease(Arc<Lease>),
     CertificateSigningRequest(Arc<CertificateSigningRequest>),
     ClusterRole(Arc<ClusterRole>),
+    FlowSchema(Arc<FlowSchema>),
+    SchedulerProfile(Arc<SchedulerProfile>),
     Machine(Arc<Machine>),
     ClusterUpgrade(Arc<ClusterUpgrade>),
     /// A CustomResourceDefinition.
@@ -211,6 +215,8 @@ typed! {
     Lease => resources::LEASES,
     CertificateSigningRequest => resources::CERTIFICATE_SIGNING_REQUESTS,
     ClusterRole => resources::CLUSTER_ROLES,
+    FlowSchema => resources::FLOW_SCHEMAS,
+    SchedulerProfile => resources::SCHEDULER_PROFILES,
     Machine => resources::MACHINES,
     ClusterUpgrade => resources::CLUSTER_UPGRADES,
 }
@@ -218,7 +224,7 @@ typed! {
 whole! {
     Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
     Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,
-    HorizontalPodAutoscaler,
+    HorizontalPodAutoscaler, FlowSchema, SchedulerProfile,
 }
 
 fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {

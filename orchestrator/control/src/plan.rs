@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use podium_types::{Notice, Step};
 
+use crate::scheduler::extenders::Errands;
+
 /// What to do about one key, and when to look again.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
@@ -19,6 +21,8 @@ pub struct Plan {
     /// The steps are worth no hurry: they may be left undone for so long since they were first wanted, and be planned anew then. So a
     /// number that changes a thousand times a second is written twice.
     pub may_wait: Option<Duration>,
+    /// What extenders are to be asked. Nothing waits for it.
+    pub errands: Option<Box<Errands>>,
 }
 
 /// A notice, and what it depends on.

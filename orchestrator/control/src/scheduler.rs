@@ -12,14 +12,14 @@
 //!        condition PodScheduled=False and one event, when the message is new
 //! ```
 //!
-//! Nothing is remembered between passes but the world's books. A pass is made again when a pod or a node changes in a way that matters
-//! ([`Controller::keys_for`]), on a world that has all bindings of the pass before.
+//! Nothing is remembered between passes but the world's books, and how far pods are with [`extenders`]. A pass is made again when a pod or
+//! a node changes in a way that matters ([`Controller::keys_for`]), on a world that has all bindings of the pass before.
 //!
 //! `pass` goes through the lines, `candidates` has the nodes and what the pass has taken of them, `group` finds the best node for the next
 //! of a line by asking all of them or, where many are to come, by a `shortlist`; `filter`, `selector`, `spread`, `company` and `score` say
 //! what is allowed and what is good, `shares` which tenant is next, `preemption` who makes room, and `verdict` what users are told.
 //!
-//! Pods of other `schedulerName`s are left alone.
+//! Each `schedulerName` that is ours has a `profile`. Pods of others are left alone.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
@@ -32,10 +32,12 @@ use crate::world::{Change, NodeBook, World};
 
 mod candidates;
 mod company;
+pub mod extenders;
 pub mod filter;
 mod group;
 mod pass;
 mod preemption;
+mod profile;
 mod score;
 pub mod selector;
 mod shares;
@@ -74,11 +76,22 @@ impl Controller for Scheduler {
         } else if change.key.resource == resources::NODES {
             node_changed(change)
         } else {
-            [resources::POD_DISRUPTION_BUDGETS, resources::NAMESPACES]
-                .contains(&change.key.resource)
+            [
+                resources::POD_DISRUPTION_BUDGETS,
+                resources::NAMESPACES,
+                resources::SCHEDULER_PROFILES,
+            ]
+            .contains(&change.key.resource)
         };
         let pending = matters && world.waiting().next().is_some();
-        if pending { vec![Self::key()] } else { Vec::new() }
+        // The pod of a case may be gone.
+        let is_case = !world.cases.0.is_empty()
+            && change.sides().any(|it| world.cases.0.contains_key(it.uid()));
+        if pending || is_case { vec![Self::key()] } else { Vec::new() }
+    }
+
+    fn keys_for_answer(&self) -> Vec<ObjectKey> {
+        vec![Self::key()]
     }
 
     fn plan(&self, world: &World, _: &ObjectKey, now: Now) -> Plan {
@@ -86,8 +99,10 @@ impl Controller for Scheduler {
     }
 }
 
-/// The node that one more pod like this would get.
+/// The node that one more pod like this would get, if it would be spread and that can be told without asking anybody.
 pub(crate) fn next_node<'a>(world: &'a World, pod: &'a Pod) -> Option<&'a NodeBook> {
+    profile::Profile::of(world, &pod.spec)
+        .filter(|it| !it.packs && it.lane(&pod.spec).is_none())?;
     let candidates = candidates::Candidates::new(world);
     let node = group::Group::new(&candidates, &pod.likeness, &pod.spec).scan(&candidates)?;
     Some(candidates.nodes[node].book)

@@ -1,8 +1,9 @@
 //! What is known about the cluster: every object, typed and indexed, at one revision, and the books that follow from them.
 //!
 //! A world is built by [`World::apply`] from the store's watch stream. The only thing in it that no object says is what the leader
-//! makes of the nodes that it hears ([`World::judgement`]) and of the pods that it measures. Every index is exact after
-//! every call: it is changed together with the objects. Everything is ordered, so iteration is the same on every node.
+//! makes of the nodes that it hears ([`World::judgement`]) and of the pods that it measures, and what extenders say.
+//! Every index is exact after every call: it is changed together with the objects. Everything is ordered, so iteration is the same on
+//! every node.
 //!
 //! # Books
 //!
@@ -26,6 +27,7 @@ use crate::autoscaler::Advice;
 use crate::health::Judgement;
 use crate::object::{Object, Typed};
 use crate::pod::{Likeness, Pod, Spec};
+use crate::scheduler::extenders::Cases;
 use crate::selector::Labels;
 
 mod domains;
@@ -133,6 +135,8 @@ pub struct World {
     shared: Shared,
     index: Index,
     judgements: BTreeMap<String, Judgement>,
+    /// How far pods are with the scheduler's extenders.
+    pub(crate) cases: Cases,
     /// What the last measurement says to each autoscaler, by its uid.
     pub(crate) advice: BTreeMap<Arc<str>, Advice>,
 }

@@ -10,6 +10,7 @@ mod control {
     mod daemon_sets;
     mod disruption;
     mod endpoints;
+    mod flows;
     mod jobs;
     mod leader;
     mod lifecycle;
@@ -18,6 +19,7 @@ mod control {
     #[cfg(feature = "planted-bugs")]
     mod planted;
     mod preemption;
+    mod profiles;
     mod random;
     mod replicas;
     mod resizes;

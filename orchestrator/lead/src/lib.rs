@@ -21,6 +21,7 @@
 //! - Nothing is polled: a leader is woken by its standing, the watch, an answer, or the time that the driver named.
 
 pub mod bugs;
+mod extenders;
 mod seats;
 mod term;
 mod term_store;

@@ -20,7 +20,7 @@ use podium_types::{ObjectKey, Step};
 use crate::bugs::{self, Bug};
 use crate::seats::TermSeats;
 use crate::term_store::TermStore;
-use crate::{AGAIN, Leading, Surroundings, waiting};
+use crate::{AGAIN, Leading, Surroundings, extenders, waiting};
 
 /// Where objects of the API are in the store.
 const ROOT: &str = "/registry/";
@@ -198,7 +198,11 @@ impl<'a> Term<'a> {
             Input::Observed { events, .. } => events.len(),
             Input::Finished { results, .. } => results.len(),
             Input::Measured(summaries) => summaries.len(),
-            Input::Fenced { .. } | Input::Waiting { .. } | Input::Heard(_) | Input::Woken => 0,
+            Input::Fenced { .. }
+            | Input::Waiting { .. }
+            | Input::Consulted(_)
+            | Input::Heard(_)
+            | Input::Woken => 0,
         };
         let actions = self.driver.step(self.pipeline.now(), input);
         let amount = came_in + actions.len();
@@ -227,6 +231,9 @@ impl<'a> Term<'a> {
                 None
             }
             .boxed(),
+            Action::Consult(question) => {
+                extenders::ask(pipeline, question).map(Input::Consulted).map(Some).boxed()
+            }
             Action::Fence { run } => {
                 fence(pipeline, Arc::clone(self.surroundings), run).map(Some).boxed()
             }

@@ -18,6 +18,8 @@ use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use serde_json::{Value, json};
 
+#[path = "lead/extenders.rs"]
+mod extenders;
 #[path = "lead/webhooks.rs"]
 mod webhooks;
 

@@ -74,7 +74,8 @@ impl Resources {
                 .all(|(name, amount)| fits(self.get(name), taken.get(name), *amount))
     }
 
-    fn set(&mut self, name: &str, amount: i64) {
+    /// Makes the amount of one resource so much.
+    pub fn set(&mut self, name: &str, amount: i64) {
         match name {
             "cpu" => self.cpu_milli = amount,
             "memory" => self.memory_bytes = amount,

@@ -58,6 +58,7 @@ fn runs(actions: &[Action]) -> Vec<RunId> {
     let run = |action: &Action| match action {
         Action::Run { run, .. } => Some(*run),
         Action::Report(_)
+        | Action::Consult(_)
         | Action::Measure(_)
         | Action::Fence { .. }
         | Action::Unreadable { .. } => None,
@@ -103,6 +104,7 @@ fn family_is_planned_one_key_at_a_time_in_the_order_asked() {
     let keys = actions.iter().filter_map(|action| match action {
         Action::Run { key, .. } => Some(key.name.as_str()),
         Action::Report(_)
+        | Action::Consult(_)
         | Action::Measure(_)
         | Action::Fence { .. }
         | Action::Unreadable { .. } => None,

@@ -51,11 +51,6 @@ pub struct Lasting {
 }
 
 impl Spec {
-    /// Whether it asks to be placed where most others are.
-    pub(crate) fn packs(&self) -> bool {
-        self.scheduler == crate::scheduler::PACKING
-    }
-
     /// The pods that must not be near it.
     pub(crate) fn shuns(&self) -> &[PodAffinityTerm] {
         let against = self.affinity.pod_anti_affinity.as_ref();

@@ -3,12 +3,16 @@
 //! Invariant: within one pass books only fill up, so once a pod of a group fits nowhere, no later one does. (A hard spread or an
 //! affinity may open up again by what other groups place; the bindings of this pass bring on the next.)
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use podium_pod::resources::Needs;
 
 use super::candidates::Candidates;
 use super::company::Company;
 use super::filter::{self, Reason};
+use super::profile::Profile;
 use super::shortlist::Shortlist;
 use super::spread::{self, Spread, Standing};
 use super::{score, verdict};
@@ -20,6 +24,9 @@ const FEW: usize = 4;
 /// One such group.
 pub(super) struct Group<'a> {
     spec: &'a Arc<Spec>,
+    pub(super) profile: Profile<'a>,
+    /// What a node must have free.
+    pub(super) needs: Cow<'a, Needs>,
     spreads: Vec<Spread>,
     company: Company<'a>,
     shortlist: Option<Shortlist>,
@@ -31,15 +38,17 @@ impl<'a> Group<'a> {
         likeness: &'a Arc<Likeness>,
         spec: &'a Arc<Spec>,
     ) -> Self {
-        let spreads = spread::of(candidates, likeness, spec);
-        Self { spec, spreads, company: Company::new(candidates, likeness, spec), shortlist: None }
+        let profile = Profile::of(candidates.world, spec).unwrap_or_default();
+        let spreads = spread::of(candidates, likeness, spec, profile.packs);
+        let company = Company::new(candidates, likeness, spec);
+        Self { spec, profile, needs: profile.needs(spec), spreads, company, shortlist: None }
     }
 
     /// The best candidate for the next pod; `None` if it fits nowhere. `left` is how many pods of the group are still to come, with this
     /// one.
     pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
         // On a shortlist, no candidate may get better.
-        if self.company.attracts() || self.spec.packs() || (left < FEW && self.shortlist.is_none())
+        if self.company.attracts() || self.profile.packs || (left < FEW && self.shortlist.is_none())
         {
             return self.scan(candidates);
         }
@@ -58,7 +67,7 @@ impl<'a> Group<'a> {
             let Some(worth) = self.worth(candidates, node) else { continue };
             // Of equally good ones the first is chosen: most others could not be better wherever they stand.
             let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
-            if worth + score::BEST_PLACE <= at_least {
+            if worth + score::best_place(&self.profile) <= at_least {
                 continue;
             }
             self.look(candidates, node, &mut standings);
@@ -71,15 +80,22 @@ impl<'a> Group<'a> {
         best.map(|(_, node)| node)
     }
 
+    /// All that a candidate is worth; `None` if the pod cannot be there.
+    pub(super) fn score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
+        let (worth, mut standings) = (self.worth(candidates, node)?, Vec::new());
+        self.look(candidates, node, &mut standings);
+        Some(worth + self.marks(&standings)?)
+    }
+
     /// What a candidate is worth by itself; `None` if the pod cannot be there.
     pub(super) fn worth(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
         let candidate = &candidates.nodes[node];
-        let fits = candidate.fits(&self.spec.needs)
+        let fits = candidate.fits(&self.needs)
             && filter::by_node(self.spec, candidate.book).is_none()
             && self.company.objection(candidate.book).is_none();
         fits.then(|| {
-            score::of_node(self.spec, candidate)
-                + score::of_company(self.company.liking(candidate.book))
+            score::of_node(&self.profile, self.spec, candidate)
+                + score::of_company(&self.profile, self.company.liking(candidate.book))
         })
     }
 
@@ -121,7 +137,10 @@ impl<'a> Group<'a> {
         if spreads().any(|(spread, standing)| spread.objection(*standing).is_some()) {
             return None;
         }
-        Some(score::of_place(spreads().map(|(spread, standing)| spread.marks(*standing))))
+        Some(score::of_place(
+            &self.profile,
+            spreads().map(|(spread, standing)| spread.marks(*standing)),
+        ))
     }
 
     /// A pod, of this group or another, has been placed.
@@ -132,18 +151,23 @@ impl<'a> Group<'a> {
 
     /// Why no candidate will do, with how many of them have each reason.
     pub(super) fn refusal(&self, candidates: &Candidates<'_>) -> String {
+        verdict::message(candidates.nodes.len(), &self.reasons(candidates))
+    }
+
+    /// What speaks against candidates, and against how many.
+    pub(super) fn reasons(&self, candidates: &Candidates<'_>) -> BTreeMap<Reason, usize> {
         let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
         for (node, candidate) in candidates.nodes.iter().enumerate() {
             let by_node = filter::by_node(self.spec, candidate.book);
             let mut why: Vec<Reason> = by_node.into_iter().collect();
             if why.is_empty() {
-                why = filter::by_room(candidate, &self.spec.needs);
+                why = filter::by_room(candidate, &self.needs);
             }
             if why.is_empty() {
                 why.extend(self.by_neighbours(candidates, node).map(Reason::from));
             }
             why.into_iter().for_each(|why| *reasons.entry(why).or_default() += 1);
         }
-        verdict::message(candidates.nodes.len(), &reasons)
+        reasons
     }
 }

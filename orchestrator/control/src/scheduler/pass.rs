@@ -11,8 +11,10 @@ use podium_types::{Notice, Now, ObjectKey, Severity, Step};
 
 use super::NAME;
 use super::candidates::Candidates;
+use super::extenders::Lane;
 use super::group::Group;
 use super::preemption::{Preemption, Room};
+use super::profile::Profile;
 use super::shares::Shares;
 use super::verdict;
 use crate::bugs::{self, Bug};
@@ -20,6 +22,10 @@ use crate::object::Object;
 use crate::plan::{Deed, Plan, Report};
 use crate::pod::{Likeness, Pod, Refusal, Spec};
 use crate::world::{InLine, Line, World};
+
+mod cases;
+
+use cases::Docket;
 
 /// The most pods placed in one pass, and the most that are told why they are not, so that the first are bound before the last are thought
 /// about. What is left comes next: each of these writes brings on another pass.
@@ -40,12 +46,14 @@ pub(super) fn plan(world: &World, now: Now) -> Plan {
         groups: BTreeMap::new(),
         refusals: BTreeMap::new(),
         preemption: Preemption::default(),
+        docket: Docket::default(),
         asked: 0,
         placed: Vec::new(),
         plan: Plan::nothing(),
     };
-    let ours = world.waiting().filter(|(_, spec, _)| spec.scheduler.is_empty() || spec.packs());
-    let mut queues: Vec<Queue<'_>> = ours.map(Queue::new).collect();
+    pass.follow_cases();
+    let mut queues: Vec<Queue<'_>> =
+        world.waiting().filter_map(|line| Queue::new(world, line)).collect();
     let turns = queues.iter_mut().enumerate();
     let mut turns: BinaryHeap<Reverse<(Turn<'_>, usize)>> = turns
         .filter_map(|(index, queue)| Some(Reverse((queue.turn(&pass.candidates.shares)?, index))))
@@ -67,6 +75,7 @@ pub(super) fn plan(world: &World, now: Now) -> Plan {
             pass.groups.remove(&index);
         }
     }
+    pass.try_again();
     if bugs::active(Bug::DoubleBind) {
         pass.bind_again();
     }
@@ -78,13 +87,20 @@ struct Queue<'a> {
     likeness: &'a Arc<Likeness>,
     spec: &'a Arc<Spec>,
     line: &'a Line,
+    /// Where its pods wait for extenders, if they need any.
+    lane: Option<Lane>,
     left: usize,
     pods: Peekable<InLine<'a>>,
 }
 
 impl<'a> Queue<'a> {
-    fn new((likeness, spec, line): (&'a Arc<Likeness>, &'a Arc<Spec>, &'a Line)) -> Self {
-        Self { likeness, spec, line, left: line.len(), pods: line.pods().peekable() }
+    /// `None` for a line of another scheduler.
+    fn new(
+        world: &World,
+        (likeness, spec, line): (&'a Arc<Likeness>, &'a Arc<Spec>, &'a Line),
+    ) -> Option<Self> {
+        let lane = Profile::of(world, spec)?.lane(spec);
+        Some(Self { likeness, spec, line, lane, left: line.len(), pods: line.pods().peekable() })
     }
 
     fn turn(&mut self, shares: &Shares<'_>) -> Option<Turn<'a>> {
@@ -101,6 +117,7 @@ struct Pass<'a> {
     /// What fits nowhere, whosever it is.
     refusals: BTreeMap<&'a Arc<Spec>, Refusal>,
     preemption: Preemption<'a>,
+    docket: Docket<'a>,
     /// How many nodes have been asked.
     asked: usize,
     /// Each pod, and the place of its node.
@@ -119,6 +136,10 @@ impl<'a> Pass<'a> {
             );
             return false;
         }
+        if let Some(goes_on) = queue.lane.clone().and_then(|it| self.take_for_extenders(queue, &it))
+        {
+            return goes_on;
+        }
         let is_tenant = self.candidates.shares.of(&queue.likeness.namespace).is_some();
         if let Some(refusal) = self.refusals.get(queue.spec).filter(|_| !is_tenant).cloned() {
             self.refuse(queue, &refusal);
@@ -129,7 +150,9 @@ impl<'a> Pass<'a> {
             self.asked += candidates.nodes.len();
             Group::new(candidates, queue.likeness, queue.spec)
         });
-        if let Some(node) = group.choose(candidates, queue.left) {
+        if queue.lane.is_none()
+            && let Some(node) = group.choose(candidates, queue.left)
+        {
             queue.left -= 1;
             if let Some((_, pod)) = queue.pods.next() {
                 self.place(pod, node);
@@ -241,9 +264,7 @@ impl<'a> Pass<'a> {
         for (place, (pod, node)) in self.placed.into_iter().enumerate() {
             let node = (*self.candidates.nodes[node].book.name).to_owned();
             if let Some(object) = self.candidates.world.object(&pod.key) {
-                let ObjectKey { namespace, name, .. } = &*pod.key;
-                let message = format!("Successfully assigned {namespace}/{name} to {node}");
-                let notice = notice(object, Severity::Normal, "Scheduled", message);
+                let notice = scheduled(object, &node);
                 self.plan.reports.push(Report { notice, of: Some(Deed { step, place }) });
             }
             let uid = (*pod.metadata.uid).to_owned();
@@ -252,6 +273,12 @@ impl<'a> Pass<'a> {
         self.plan.push(Step::Bind { pods });
         self.plan
     }
+}
+
+fn scheduled(pod: &Object, node: &str) -> Notice {
+    let ObjectKey { namespace, name, .. } = &*pod.key;
+    let message = format!("Successfully assigned {namespace}/{name} to {node}");
+    notice(pod, Severity::Normal, "Scheduled", message)
 }
 
 fn notice(pod: &Object, severity: Severity, reason: &str, message: String) -> Notice {

@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use podium_pod::resources::Needs;
 use podium_types::ObjectKey;
 
 use super::candidates::Candidates;
@@ -56,8 +57,11 @@ impl<'a> Preemption<'a> {
         if !pod.spec.preempts || !(has_lesser || is_tenant) {
             return None;
         }
-        let on =
-            |node| group.suits(candidates, node).then(|| self.room_on(candidates, node, pod))?;
+        let on = |node| {
+            group
+                .suits(candidates, node)
+                .then(|| self.room_on(candidates, node, pod, &group.needs))?
+        };
         let nominated = pod.refusal.as_ref().and_then(|it| candidates.find(it.nominated.as_ref()?));
         if let Some(room) = nominated.and_then(on).filter(|room| room.victims.is_empty()) {
             return Some(room);
@@ -76,7 +80,13 @@ impl<'a> Preemption<'a> {
         Some(room)
     }
 
-    fn room_on(&self, candidates: &Candidates<'a>, node: usize, pod: &Pod) -> Option<Room<'a>> {
+    fn room_on(
+        &self,
+        candidates: &Candidates<'a>,
+        node: usize,
+        pod: &Pod,
+        needs: &Needs,
+    ) -> Option<Room<'a>> {
         let (mut candidate, mut allowance) =
             (candidates.nodes[node].clone(), self.allowance.clone());
         let shares = &candidates.shares;
@@ -103,14 +113,14 @@ impl<'a> Preemption<'a> {
             }
         }
         ending.iter().chain(&victims).for_each(|it| candidate.usage_mut().release(&it.spec.needs));
-        if !candidate.fits(&pod.spec.needs) {
+        if !candidate.fits(needs) {
             return None;
         }
         // As many as can stay do, the most important first.
         victims.reverse();
         victims.retain(|victim| {
             candidate.usage_mut().take(&victim.spec.needs);
-            let goes = !candidate.fits(&pod.spec.needs);
+            let goes = !candidate.fits(needs);
             if goes {
                 candidate.usage_mut().release(&victim.spec.needs);
             }

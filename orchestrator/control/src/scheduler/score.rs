@@ -1,10 +1,10 @@
 //! How good a node that fits is for a pod: the larger the better.
 //!
-//! Each part is from 0 to `FULL`, fine enough that one small pod on a large node makes a difference. The weights follow
-//! Kubernetes' defaults: what the node asks for itself (taints) counts most, then what the pod prefers and how well it
-//! spreads, then how much room is left.
+//! Each part is from 0 to `FULL`, fine enough that one small pod on a large node makes a difference. How much each
+//! counts, the pod's profile says.
 
 use super::candidates::Candidate;
+use super::profile::Profile;
 use super::{filter, selector};
 use crate::pod::Spec;
 use podium_pod::resources::Resources;
@@ -12,19 +12,17 @@ use podium_pod::resources::Resources;
 pub(super) const FULL: i64 = 10_000;
 /// The largest weight of one preference of a pod.
 const STRONGEST: i64 = 100;
-const TAINT_WEIGHT: i64 = 3;
-const AFFINITY_WEIGHT: i64 = 2;
-const SPREAD_WEIGHT: i64 = 2;
-const ROOM_WEIGHT: i64 = 1;
 /// What images of [`LARGE_BYTES`] are worth: a pod starts once, and lives with its neighbours for long.
 const IMAGES_WORTH: i64 = FULL / 10;
 const LARGE_BYTES: i64 = 500 << 20;
 
 /// What the best place is worth; see [`of_place`].
-pub(super) const BEST_PLACE: i64 = SPREAD_WEIGHT * FULL;
+pub(super) fn best_place(profile: &Profile<'_>) -> i64 {
+    profile.weights.spread * FULL
+}
 
 /// What a node is worth by itself: taints, preferences, room and images. Unless the pod packs, this only falls within one pass.
-pub(super) fn of_node(spec: &Spec, candidate: &Candidate<'_>) -> i64 {
+pub(super) fn of_node(profile: &Profile<'_>, spec: &Spec, candidate: &Candidate<'_>) -> i64 {
     let Some(node) = &candidate.book.node else { return 0 };
     let taints = if candidate.book.open {
         0
@@ -33,10 +31,11 @@ pub(super) fn of_node(spec: &Spec, candidate: &Candidate<'_>) -> i64 {
     };
     let preferred = selector::preference(spec, node).clamp(-STRONGEST, STRONGEST);
     let room = room(candidate, &spec.needs.requests);
-    TAINT_WEIGHT * (FULL / (1 + taints))
-        + AFFINITY_WEIGHT * preferred * (FULL / STRONGEST)
-        + ROOM_WEIGHT * if spec.packs() { FULL - room } else { room }
-        + images(spec, candidate)
+    let weights = &profile.weights;
+    weights.taints * (FULL / (1 + taints))
+        + weights.node_affinity * preferred * (FULL / STRONGEST)
+        + weights.resources * if profile.packs { FULL - room } else { room }
+        + weights.images * images(spec, candidate)
 }
 
 /// What it is worth that a pod need not fetch its images.
@@ -47,15 +46,19 @@ fn images(spec: &Spec, candidate: &Candidate<'_>) -> i64 {
 }
 
 /// What its company is worth, by the pod's liking of it in thousandths of all its preferences.
-pub(super) fn of_company(liking: i64) -> i64 {
-    // More than the spreading that a workload gets without asking.
-    (SPREAD_WEIGHT + ROOM_WEIGHT) * liking * (FULL / 1000)
+pub(super) fn of_company(profile: &Profile<'_>, liking: i64) -> i64 {
+    profile.weights.pod_affinity * liking * (FULL / 1000)
+}
+
+/// What the points of extenders are worth: ten are as much as any other part, as in Kubernetes.
+pub(super) fn of_points(points: i64) -> i64 {
+    points * (FULL / 10)
 }
 
 /// What its place is worth, by the marks that each spread gives it, from 0 to [`FULL`].
-pub(super) fn of_place(marks: impl ExactSizeIterator<Item = i64>) -> i64 {
+pub(super) fn of_place(profile: &Profile<'_>, marks: impl ExactSizeIterator<Item = i64>) -> i64 {
     let count = i64::try_from(marks.len()).unwrap_or(1).max(1);
-    SPREAD_WEIGHT * (marks.sum::<i64>() / count)
+    profile.weights.spread * (marks.sum::<i64>() / count)
 }
 
 /// The share of processors, memory and pods that would be free, on average.

@@ -98,9 +98,10 @@ pub(super) fn of(
     candidates: &Candidates<'_>,
     likeness: &Arc<Likeness>,
     spec: &Spec,
+    packs: bool,
 ) -> Vec<Spread> {
     if spec.spread.is_empty() {
-        if likeness.controller().is_none() || spec.packs() {
+        if likeness.controller().is_none() || packs {
             return Vec::new();
         }
         let by = |place| Spread {

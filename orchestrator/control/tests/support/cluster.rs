@@ -11,6 +11,7 @@ use podium_api::User;
 use podium_control::driver::{Action, Call, CallResult, Driver, Input, RunId};
 use podium_control::health::{Health, Timings};
 use podium_control::plan::Plan;
+use podium_control::scheduler::extenders::{Answer, Question};
 use podium_control::{Change, ObjectEvent, Settings, World, controllers};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
@@ -33,6 +34,8 @@ struct Underway {
 pub struct Cluster {
     /// The store and its API.
     pub api: Api,
+    /// What extenders have been asked and have not answered.
+    pub questions: Vec<Question>,
     driver: Driver,
     underway: Vec<Underway>,
     undelivered: VecDeque<ObjectEvent>,
@@ -56,6 +59,7 @@ impl Cluster {
     pub fn with(settings: &Settings) -> Self {
         Self {
             api: Api::default(),
+            questions: Vec::new(),
             driver: Driver::new(controllers(settings), World::new()),
             underway: Vec::new(),
             undelivered: VecDeque::new(),
@@ -84,6 +88,12 @@ impl Cluster {
     /// From now on all pods that are ready share so much work.
     pub fn load(&mut self, milli_cpu: u64) {
         self.nodes.load_milli_cpu = milli_cpu;
+    }
+
+    /// Extenders answer, and all that follows from it is done.
+    pub fn answer(&mut self, answer: Answer) {
+        self.step(Input::Consulted(answer));
+        self.settle();
     }
 
     /// What the clocks say.
@@ -248,6 +258,7 @@ impl Cluster {
                 Action::Measure(nodes) => {
                     self.step(Input::Measured(self.nodes.measure(self.api.world(), nodes)));
                 }
+                Action::Consult(question) => self.questions.push(question),
                 Action::Fence { .. } => panic!("the outcome of every call is known"),
                 Action::Unreadable { key, reason } => panic!("{key} is unreadable: {reason}"),
             }
