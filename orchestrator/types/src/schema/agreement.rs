@@ -223,6 +223,8 @@ const APPLY_ONLY: &[&str] = &[
     "StatefulSetSpec.volumeClaimTemplates",
     "UncountedTerminatedPods.failed",
     "UncountedTerminatedPods.succeeded",
+    "ValidatingAdmissionPolicyBindingSpec.validationActions",
+    "ValidatingAdmissionPolicyStatus.conditions",
     "VolumeMount.bindMountOptions",
 ];
 
