@@ -31,6 +31,7 @@ use podium_types::validation::{Cause, CauseReason};
 use podium_types::{GroupResource, Now, Resource, object};
 use serde_json::Value;
 
+use crate::audit::notes::note;
 use crate::auth::User;
 use crate::pipeline::{DeleteOptions, Pipeline, WriteOptions};
 use crate::status::Status;
@@ -154,6 +155,11 @@ impl Review<'_> {
     /// Whether the client has sent a Scale. Stages are given the whole object all the same.
     fn is_scale(&self) -> bool {
         self.resource.subresource(self.subresource).is_some_and(|it| it.action == Action::Scale)
+    }
+
+    /// Adds an annotation to the request's events in the audit log, also if it is refused. Says whether it has any.
+    pub fn annotate(&self, key: &str, value: &str) -> bool {
+        note(|notes| notes.annotate(key, value))
     }
 
     /// The refusal of an object for a field whose value is not worth quoting.

@@ -14,6 +14,7 @@
 
 mod activity;
 mod aside;
+mod audited;
 mod body;
 mod certificates;
 mod clients;
@@ -53,20 +54,24 @@ mod turns;
 mod watching;
 mod websocket;
 
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use http::request::Parts;
 use http::{HeaderMap, Method, Request};
 use hyper::body::Incoming;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::audit::Auditor;
 use crate::auth::person::{PEOPLE, is_on_record};
 use crate::auth::{Subject, User};
 use crate::certifier::Certifier;
 use crate::machines::MachineStreams;
 use crate::pipeline::Pipeline;
 use crate::registry::Resources;
+use crate::sign_in::Providers;
 use crate::status::Status;
 use crate::streams::PodStreams;
 
@@ -85,6 +90,8 @@ pub use reply::Reply;
 /// Everything that answers requests. Shared by all connections.
 pub struct Server {
     pipeline: Pipeline,
+    providers: Arc<Providers>,
+    auditor: Arc<Auditor>,
     streams: Arc<dyn PodStreams>,
     /// A path that the surroundings answer, to anybody.
     open_path: Option<OpenPath>,
@@ -124,7 +131,8 @@ struct Context<'a> {
 }
 
 impl Server {
-    /// A server of a pipeline, and of the containers that `streams` reaches.
+    /// A server of a pipeline, and of the containers that `streams` reaches. What it does beside requests is done by the runtime in which it
+    /// is made.
     #[must_use]
     pub fn new(pipeline: Pipeline, streams: Arc<dyn PodStreams>) -> Arc<Self> {
         Self::with_limits(pipeline, streams, None, Limits::default())
@@ -150,8 +158,11 @@ impl Server {
     ) -> Arc<Self> {
         let clients = Clients::new(limits);
         let closing = watch::Sender::new(false);
+        let providers = Arc::new(Providers::new(Handle::current()));
         Arc::new(Self {
-            pipeline,
+            auditor: Auditor::new(pipeline.clone(), Handle::current()),
+            pipeline: pipeline.with_providers(Arc::clone(&providers)),
+            providers,
             streams,
             open_path,
             recovery: OnceLock::new(),
@@ -173,6 +184,11 @@ impl Server {
     pub fn ask_machines_by(&self, machines: Arc<dyn MachineStreams>) {
         // A second word would be no other.
         let _ = self.machines.set(machines);
+    }
+
+    /// Has the files of the audit log in this folder. Said once.
+    pub fn audit_into(&self, folder: PathBuf) {
+        self.auditor.write_into(folder);
     }
 
     /// Gives people certificates from now on. Said once.

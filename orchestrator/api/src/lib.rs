@@ -14,6 +14,7 @@
 //! their fields default to and which values are valid is in `podium-types`.
 
 pub mod admission;
+pub mod audit;
 pub mod auth;
 pub mod bootstrap;
 pub mod bugs;
@@ -31,6 +32,7 @@ pub mod pipeline;
 pub mod registry;
 pub mod seams;
 pub mod share;
+mod sign_in;
 pub mod status;
 pub mod streams;
 pub mod tokens;

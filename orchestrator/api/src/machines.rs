@@ -22,6 +22,12 @@ pub trait MachineStreams: Send + Sync {
         options: BootLog,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>>;
 
+    /// `machines/<name>/audit`: what [`crate::audit::files::read`] finds there.
+    fn audit<'a>(
+        &'a self,
+        machine: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>>;
+
     /// `machines/<name>/report`: `podium_init::protocol::Status` as JSON, which holds no secret.
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>>;
 

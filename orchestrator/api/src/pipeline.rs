@@ -51,12 +51,14 @@ use podium_types::{GroupResource, Kind, Now, ObjectKey, Resource};
 
 use crate::admission::Admission;
 use crate::admission::pod_security::Level;
+use crate::audit::notes::note;
 use crate::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject, User};
 use crate::bugs::Bugs;
 use crate::callbacks::{Callbacks, NoCallbacks};
 use crate::expressions::{Expressions, NoExpressions};
 use crate::registry::{Registry, Resources};
 use crate::seams::{Beats, Clock, Ids, Leaders};
+use crate::sign_in::Providers;
 use crate::status::Status;
 use crate::tokens::{self, KeyRing};
 
@@ -220,6 +222,7 @@ pub struct Pipeline {
     turns: Turns,
     alarm: Alarm,
     keys: KeyRing,
+    providers: Option<Arc<Providers>>,
     config: Config,
 }
 
@@ -248,6 +251,7 @@ impl Pipeline {
             turns: Turns::default(),
             alarm: Alarm::default(),
             keys: KeyRing::default(),
+            providers: None,
             config,
         }
     }
@@ -407,7 +411,9 @@ impl Pipeline {
 
     async fn authorize_selection(&self, request: Attributes<'_>) -> Result<(), Status> {
         let Attributes { user, verb, subject, .. } = request;
-        match self.decide(request).await? {
+        let decision = self.decide(request).await?;
+        note(|notes| notes.decided(&decision));
+        match decision {
             Decision::Allow => Ok(()),
             Decision::Deny(_) if user.is_anonymous() => Err(Status::unauthorized()),
             Decision::Deny(reason) => Err(refusal(user, verb, subject, &reason)),

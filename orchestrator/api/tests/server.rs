@@ -38,6 +38,8 @@ const TABLE: (&str, &str) =
 mod access;
 #[path = "server/apply.rs"]
 mod apply;
+#[path = "server/audit.rs"]
+mod audit;
 #[path = "server/callbacks.rs"]
 mod callbacks;
 #[path = "server/clients.rs"]
@@ -66,6 +68,8 @@ mod proxy;
 mod scheduler;
 #[path = "server/secrecy.rs"]
 mod secrecy;
+#[path = "server/sign_in.rs"]
+mod sign_in;
 #[path = "server/sockets.rs"]
 mod sockets;
 #[path = "server/tokens.rs"]

@@ -45,6 +45,7 @@ use crate::heartbeat::{Board, Heart, KnownVoters};
 use crate::images::{ImageCollection, LocalImages, Neighbourhood};
 use crate::init_events::{self, InitEvents};
 use crate::lead::Here;
+use crate::machines::local::AUDIT_FOLDER;
 use crate::machines::orders;
 use crate::manifests;
 use crate::name;
@@ -578,6 +579,7 @@ impl Parts {
             anew: voter.anew.clone(),
         }));
         server.ask_machines_by(self.machines(machine));
+        server.audit_into(AUDIT_FOLDER.into());
         server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener = TcpListener::bind(address)

@@ -96,6 +96,18 @@ impl MachineStreams for Machines {
         })
     }
 
+    fn audit<'a>(
+        &'a self,
+        machine: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.audit(machine).await;
+            }
+            remote::machine_audit(self.open(machine).await?, machine).await
+        })
+    }
+
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move {
             if machine == self.name {

@@ -1,5 +1,7 @@
 //! The schemas of our own kinds and of metrics, in the form in which k8s-openapi gives the others.
 
+mod access;
+
 use serde_json::{Value, json};
 
 const CLIENT_CONFIG: &str = "#/$defs/io.k8s.api.admissionregistration.v1.WebhookClientConfig";
@@ -37,7 +39,8 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("Extender", extender()),
         ("ExtenderResource", extender_resource()),
     ];
-    all.into_iter().map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
+    let all = all.into_iter().chain(access::definitions());
+    all.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
 }
 
 fn metrics() -> [(String, Value); 3] {

@@ -110,7 +110,9 @@ kinds! {
         POD_METRICS = pod_metrics;
     }
     podium with os {
+        AUDIT_LOGS = audit_log;
         CLUSTER_UPGRADES = cluster_upgrade;
+        IDENTITY_PROVIDERS = identity_provider;
         MACHINES = machine;
         PEOPLE = person;
         SCHEDULER_PROFILES = scheduler_profile;

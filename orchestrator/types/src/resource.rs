@@ -146,6 +146,8 @@ pub enum Action {
     MachineLog,
     /// Tells how a machine is, in its own words.
     MachineReport,
+    /// Sends the files of the audit log that a machine has.
+    MachineAudit,
     /// Puts an image of the operating system into a machine's other slot.
     MachineImage,
     /// Tells a machine's config, has it try another, or keep that.

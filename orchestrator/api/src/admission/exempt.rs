@@ -1,7 +1,8 @@
 //! What no webhook and no policy is asked about.
 //!
-//! Their own kinds, so that one that is broken can be taken away. And what the cluster notes by itself of who lives and what runs
-//! where: a webhook is a pod, and comes back only if that goes on without it.
+//! Their own kinds, so that one that is broken can be taken away. Who may sign in and what is written down, which no webhook of Kubernetes
+//! can change either. And what the cluster notes by itself of who lives and what runs where: a webhook is a pod, and comes back only if
+//! that goes on without it.
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, object};
@@ -22,6 +23,9 @@ const NOTES: [GroupResource; 7] = [
 pub(crate) fn is_exempt(review: Review<'_>) -> bool {
     let resource = review.resource.stored_as();
     if resource.group == resources::VALIDATING_WEBHOOK_CONFIGURATIONS.group {
+        return true;
+    }
+    if [resources::IDENTITY_PROVIDERS, resources::AUDIT_LOGS].contains(resource) {
         return true;
     }
     if !review.user.is_cluster() {

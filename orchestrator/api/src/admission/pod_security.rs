@@ -102,10 +102,10 @@ impl PodSecurity {
         if let Some(found) = find(policy.audit) {
             let (resource, namespace) = (&review.resource.names, review.namespace);
             let (standard, found) = (policy.audit, found.in_detail());
-            tracing::info!(
-                user = review.user.name, %resource, namespace, name = pod.name(),
-                "would violate PodSecurity \"{standard}\": {found}"
-            );
+            let found = format!("would violate PodSecurity \"{standard}\": {found}");
+            if !review.annotate("pod-security.kubernetes.io/audit-violations", &found) {
+                tracing::info!(user = review.user.name, %resource, namespace, name = pod.name(), "{found}");
+            }
         }
         if let Some(found) = find(policy.warn) {
             let (standard, found) = (policy.warn, found.in_detail());

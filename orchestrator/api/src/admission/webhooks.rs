@@ -184,7 +184,10 @@ impl Webhook {
     ) -> Result<Option<json_patch::Patch>, Status> {
         let name = &self.name;
         match self.call(review, seen).await {
-            Ok(Verdict { warnings, outcome }) => {
+            Ok(Verdict { warnings, annotations, outcome }) => {
+                for (key, value) in annotations {
+                    review.annotate(&key, &value);
+                }
                 for warning in warnings {
                     review.warnings.say(warning);
                 }
@@ -192,6 +195,7 @@ impl Webhook {
             }
             Err(why) if self.fails_open => {
                 tracing::debug!(webhook = name, why, "a webhook has failed, and is passed over");
+                review.annotate(&format!("failed-open.webhook.podium.dev/{name}"), &why);
                 Ok(None)
             }
             Err(why) => Err(Status::internal(format!("failed calling webhook {name:?}: {why}"))),

@@ -22,9 +22,6 @@ const LEEWAY_SECONDS: i64 = 60;
 /// Why a token counts for nothing. In Kubernetes' words where it has some.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It is none, or nobody here has signed it.
-    #[error("invalid bearer token")]
-    Invalid,
     /// Its time is over.
     #[error("service account token has expired")]
     Expired,

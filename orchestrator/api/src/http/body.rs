@@ -1,14 +1,15 @@
 //! What the bodies of requests say.
 
 use bytes::Bytes;
-use http::HeaderMap;
 use http::header::CONTENT_TYPE;
+use http::{HeaderMap, Method};
 use podium_types::Kind;
 use podium_types::schema::{ProtobufError, read_protobuf, weight};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_saphyr::options::DuplicateKeyPolicy;
 
+use super::Context;
 use super::limits::BODY_BYTES;
 use crate::patch::Patch;
 use crate::pipeline::{FieldValidation, Input};
@@ -80,10 +81,7 @@ pub(super) fn applied(
         Ok(object) => return Ok((Input::Object(object), None)),
         Err(refused) => refused,
     };
-    let options = yaml_options(DuplicateKeyPolicy::LastWins);
-    let Ok(object) = serde_saphyr::from_slice_with_options(body, options) else {
-        return Err(refused);
-    };
+    let Some(object) = lenient_yaml(body) else { return Err(refused) };
     match validation {
         FieldValidation::Strict => {
             let why = refused.message;
@@ -92,6 +90,21 @@ pub(super) fn applied(
         FieldValidation::Warn => Ok((Input::Object(object), Some(refused.message))),
         FieldValidation::Ignore => Ok((Input::Object(object), None)),
     }
+}
+
+/// Whatever a body says, for the audit log: an object of the kind, a patch, or options.
+pub(super) fn any(context: &Context<'_>, kind: &Kind, body: &Bytes) -> Option<Value> {
+    let said = match media_type(context.headers).as_str() {
+        _ if *context.method == Method::DELETE => options(context.headers, body).ok(),
+        PROTOBUF if kind.schema.has_protobuf() => protobuf(kind, body).ok(),
+        _ => json(body).ok().or_else(|| lenient_yaml(body)),
+    };
+    said.filter(|said| said.is_object() || said.is_array())
+}
+
+/// YAML that may have a field twice.
+pub(super) fn lenient_yaml(body: &Bytes) -> Option<Value> {
+    serde_saphyr::from_slice_with_options(body, yaml_options(DuplicateKeyPolicy::LastWins)).ok()
 }
 
 fn json(body: &Bytes) -> Result<Value, Status> {

@@ -194,6 +194,7 @@ fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
         | Action::IssueToken
         | Action::MachineLog
         | Action::MachineReport
+        | Action::MachineAudit
         | Action::MachineImage
         | Action::MachineConfig
         | Action::MachineReset

@@ -9,6 +9,8 @@
 //! them, and its user's from then on. A token is looked at before anything is kept of its request, on the strangers' thread, and costs
 //! less than the handshake before it: so strangers draw no more out of a server by bad tokens than they do without.
 
+mod outsider;
+
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -22,9 +24,13 @@ use tokio::sync::watch;
 use super::Server;
 use super::activity::Activity;
 use super::clients::{Client, Displaced, Held};
+use crate::audit::Witness;
 use crate::auth::token::{self, TokenError};
+use crate::sign_in::Coming;
 use crate::status::Status;
 use crate::tokens::{Claims, Keys};
+
+use outsider::Passed;
 
 /// Browsers cannot set headers of a WebSocket, so the token comes as one of its protocols.
 pub(super) const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
@@ -35,12 +41,28 @@ pub(super) struct Guest {
     client: Arc<Client>,
     activity: Arc<Activity>,
     /// The socket has it, and may outlive this.
-    held: Weak<Mutex<Held>>,
+    held: Weak<Mutex<Kept>>,
     proven: watch::Sender<bool>,
     /// It has become known by a request for which nothing was done yet.
     is_fresh: AtomicBool,
     /// The last good token: clients show the same again and again.
     shown: Mutex<Option<Arc<Shown>>>,
+    /// The same of an identity provider.
+    passed: Mutex<Option<Passed>>,
+}
+
+/// What ends with a connection's socket.
+#[allow(dead_code, reason = "held, not read")]
+pub(super) struct Kept {
+    place: Held,
+    /// Of the request by which it has become a stream.
+    witness: Option<Box<Witness>>,
+}
+
+impl From<Held> for Kept {
+    fn from(place: Held) -> Self {
+        Self { place, witness: None }
+    }
 }
 
 /// A token that the cluster has signed.
@@ -59,13 +81,15 @@ pub(super) enum Sender {
     Certain(Result<Arc<Client>, Status>),
     /// The token is bound to something that this server does not know: any more, or yet.
     Doubtful(Arc<Shown>),
+    /// The token may be signed by a key that its provider is being asked for.
+    Early(String, Coming),
 }
 
 impl Guest {
     pub(super) fn new(
         client: Client,
         activity: Arc<Activity>,
-        held: &Arc<Mutex<Held>>,
+        held: &Arc<Mutex<Kept>>,
         proven: watch::Sender<bool>,
     ) -> Self {
         Self {
@@ -75,6 +99,7 @@ impl Guest {
             proven,
             is_fresh: AtomicBool::new(false),
             shown: Mutex::new(None),
+            passed: Mutex::new(None),
         }
     }
 
@@ -87,9 +112,7 @@ impl Guest {
     pub(super) fn sender(&self, server: &Server, headers: &HeaderMap) -> Sender {
         let token = if self.client.user.is_anonymous() { bearer(headers) } else { None };
         let Some(token) = token else { return Sender::Certain(Ok(Arc::clone(&self.client))) };
-        let Some(shown) = self.open(server, token) else {
-            return Sender::Certain(Err(Status::unauthorized()));
-        };
+        let Some(shown) = self.open(server, &token) else { return self.outsider(server, token) };
         match server.pipeline.check_token(&shown.claims) {
             Err(TokenError::Absent(..)) => Sender::Doubtful(shown),
             checked => Sender::Certain(self.judge(server, &shown, checked)),
@@ -116,7 +139,9 @@ impl Guest {
         let is_stranger = match sender {
             Sender::Certain(Ok(client)) => client.user.is_anonymous(),
             // Tokens of pods that are gone are signed, too.
-            Sender::Certain(Err(_)) | Sender::Doubtful(_) => !*self.proven.borrow(),
+            Sender::Certain(Err(_)) | Sender::Doubtful(_) | Sender::Early(..) => {
+                !*self.proven.borrow()
+            }
         };
         is_stranger && self.activity.under_way() > server.clients.limits.strangers.streams as usize
     }
@@ -130,16 +155,23 @@ impl Guest {
         }
     }
 
-    fn open(&self, server: &Server, text: String) -> Option<Arc<Shown>> {
+    /// The request has turned the connection into a stream, and is over when that is.
+    pub(super) fn end_with(&self, witness: Box<Witness>) {
+        if let Some(held) = self.held.upgrade() {
+            held.lock().unwrap_or_else(PoisonError::into_inner).witness = Some(witness);
+        }
+    }
+
+    fn open(&self, server: &Server, text: &str) -> Option<Arc<Shown>> {
         let keys = server.pipeline.token_keys()?;
         let mut known = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |shown: &&Arc<Shown>| shown.text == text && Arc::ptr_eq(&shown.keys, &keys);
         if let Some(shown) = known.as_ref().filter(same) {
             return Some(Arc::clone(shown));
         }
-        let claims = keys.open(&text).filter(Claims::is_for_the_api)?;
+        let claims = keys.open(text).filter(Claims::is_for_the_api)?;
         let client = Arc::new(server.clients.known(token::user(&claims))?);
-        let shown = Arc::new(Shown { text, keys, claims, client });
+        let shown = Arc::new(Shown { text: text.to_owned(), keys, claims, client });
         *known = Some(Arc::clone(&shown));
         Some(shown)
     }
@@ -155,21 +187,26 @@ impl Guest {
             tracing::debug!(user, %error, "a token counts for nothing");
             return Err(Status::unauthorized());
         }
+        self.let_in(server, &shown.client)
+    }
+
+    /// The connection is a stranger's no more.
+    fn let_in(&self, server: &Server, client: &Arc<Client>) -> Result<Arc<Client>, Status> {
         if *self.proven.borrow() {
-            return Ok(Arc::clone(&shown.client));
+            return Ok(Arc::clone(client));
         }
-        let Some(place) = server.clients.place(&shown.client) else {
-            tracing::debug!(user, "has too many connections, or its kind has");
+        let Some(place) = server.clients.place(client) else {
+            tracing::debug!(user = client.user.name, "has too many connections, or its kind has");
             return Err(Status::busy());
         };
-        self.activity.allow(shown.client.allowance.idle);
+        self.activity.allow(client.allowance.idle);
         self.is_fresh.store(true, Ordering::Relaxed);
         // Before the stranger's place is given back: that looks like having to leave.
         self.proven.send_replace(true);
         if let Some(held) = self.held.upgrade() {
-            *held.lock().unwrap_or_else(PoisonError::into_inner) = Held::Known(place);
+            held.lock().unwrap_or_else(PoisonError::into_inner).place = Held::Known(place);
         }
-        Ok(Arc::clone(&shown.client))
+        Ok(Arc::clone(client))
     }
 }
 

@@ -10,9 +10,11 @@ use std::collections::BTreeMap;
 use http::HeaderMap;
 
 use super::query;
+use crate::audit::notes::note;
 use crate::auth::rbac::{SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS};
 use crate::auth::{ANONYMOUS, AUTHENTICATED, INTERNAL, Subject, UNAUTHENTICATED, User};
 use crate::pipeline::Pipeline;
+use crate::pipeline::review::user_info;
 use crate::status::Status;
 
 const NAME: &str = "impersonate-user";
@@ -48,7 +50,9 @@ pub(super) async fn user_of<'a>(
             ask(AUTHENTICATION, "userextras", key, ("", value)).await?;
         }
     }
-    Ok(Cow::Owned(completed(wanted)))
+    let user = completed(wanted);
+    note(|notes| notes.impersonated = Some(user_info(&user)));
+    Ok(Cow::Owned(user))
 }
 
 /// Whom the headers name; `None` if they name nobody.

@@ -29,13 +29,13 @@ use rustls::server::ResolvesServerCert;
 use super::activity::{Activity, Answer, Over, UnderWay};
 use super::aside::{self, Aside, Beginner};
 use super::clients::{Arrival, Clients, Displaced};
-use super::guest::{Guest, Sender};
+use super::guest::{Guest, Kept, Sender};
 use super::limits::{
     ALIVE_INTERVAL, Allowance, CLOSING_TIME, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
 };
 use super::socket::Socket;
 use super::watching::closed;
-use super::{Server, dismissal, receive, reply};
+use super::{Server, audited, dismissal, receive, reply};
 use crate::auth::User;
 use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier, user_of};
 use crate::status::Status;
@@ -128,6 +128,8 @@ pub async fn serve(
     if timeout(CLOSING_TIME, all).await.is_err() {
         tracing::info!("connections were still open at the end");
     }
+    connections.shutdown().await;
+    server.auditor.close().await;
 }
 
 /// Without descriptors nobody gets in, members neither, until somebody leaves.
@@ -212,7 +214,7 @@ async fn connection(
     let activity = Activity::new(client.allowance.idle, limits.stall);
     let is_stranger = client.user.is_anonymous();
     let builder = http(&if is_stranger { limits.newcomer() } else { client.allowance }, beginner);
-    let held = Arc::new(Mutex::new(held));
+    let held = Arc::new(Mutex::new(Kept::from(held)));
     let guest = Arc::new(Guest::new(client, Arc::clone(&activity), &held, proven));
     let service = service_fn(|mut request: Request<Incoming>| {
         let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
@@ -296,18 +298,30 @@ async fn answer(
     let asks = match sender {
         Sender::Certain(asks) => asks,
         Sender::Doubtful(shown) => guest.ask_again(server, &shown).await,
+        Sender::Early(token, coming) => guest.wait_for_keys(server, token, coming).await,
     };
     if guest.is_fresh() {
         // The connection leaves the strangers' thread before anything is done for it.
         yield_now().await;
     }
     let client = Arc::clone(asks.as_ref().unwrap_or(guest.client()));
-    let (reply, memory) = match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
-        Ok(memory) => (server.handle(request, &client.user, &memory).await, Some(memory)),
-        Err(status) => {
-            let time = server.clients.limits.refused_body;
-            receive::discard(request.into_body(), &client.user, time).await;
-            (reply::status(&status), None)
+    let witness = audited::begin(server, &request, asks.is_ok().then_some(&client.user));
+    let work = async {
+        match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
+            Ok(memory) => (server.handle(request, &client.user, &memory).await, Some(memory)),
+            Err(status) => {
+                let time = server.clients.limits.refused_body;
+                receive::discard(request.into_body(), &client.user, time).await;
+                (reply::status(&status), None)
+            }
+        }
+    };
+    let work = std::pin::pin!(work);
+    let (reply, memory) = match witness {
+        None => work.await,
+        Some(witness) => {
+            let (reply, memory) = witness.follow(work).await;
+            (audited::end(witness, reply, guest), memory)
         }
     };
     reply.map(|body| Answer::new(body, under_way, memory))

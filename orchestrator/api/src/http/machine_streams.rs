@@ -1,4 +1,4 @@
-//! Requests about a machine itself: its log, its report, its config, and a new image for it.
+//! Requests about a machine itself: its log, its audit log, its report, its config, and a new image for it.
 //!
 //! An image is a hundred times as large as any object, and passed on as it comes: nothing of it is kept here.
 
@@ -57,6 +57,9 @@ impl Server {
             }
             Some(Action::MachineReport) => {
                 return Ok(reply::json(&machines.report(&path.name).await?));
+            }
+            Some(Action::MachineAudit) => {
+                return Ok(reply::text_stream(machines.audit(&path.name).await?));
             }
             Some(Action::MachineConfig) if method == Method::GET => Order::ShowConfig,
             Some(Action::MachineConfig) => Order::KeepConfig { digest: needed(context, "digest")? },

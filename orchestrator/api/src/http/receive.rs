@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use super::clients::Memory;
 use super::limits::{BODY_BYTES, BODY_WEIGHT, REFUSED_BYTES, REFUSED_STRANGER_BYTES};
-use super::{Context, Server};
+use super::{Context, Server, body};
+use crate::audit::notes::note;
 use crate::auth::User;
 use crate::pipeline::Target;
 use crate::status::Status;
@@ -33,8 +34,13 @@ impl Server {
         };
         let late = || Err(Status::timeout("the body of the request did not arrive in time"));
         let received = received.unwrap_or_else(|_| late());
-        if received.is_err() {
-            discard(incoming, context.user, self.clients.limits.refused_body).await;
+        match &received {
+            Ok(bytes) => {
+                let is_new = verb == "create" && target.name.is_empty();
+                let read = || body::any(context, target.kind(), bytes);
+                note(|notes| notes.received(is_new, read));
+            }
+            Err(_) => discard(incoming, context.user, self.clients.limits.refused_body).await,
         }
         received
     }

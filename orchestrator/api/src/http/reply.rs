@@ -13,6 +13,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use super::negotiate::Encoding;
+use crate::audit::notes::note;
 use crate::status::Status;
 
 /// The body of every answer.
@@ -104,6 +105,7 @@ pub(super) fn refusal(status: &Status, encoding: Encoding) -> Reply {
     if status.code >= 500 {
         tracing::warn!(code = status.code, message = status.message, "request failed");
     }
+    note(|notes| notes.refused(status));
     let mut reply = value(status.code, encoding, &status.to_json());
     if let Some(seconds) = status.details.retry_after_seconds {
         reply.headers_mut().insert(RETRY_AFTER, seconds.into());

@@ -101,6 +101,7 @@ impl ResourcePath {
             Some(
                 Action::MachineLog
                     | Action::MachineReport
+                    | Action::MachineAudit
                     | Action::MachineImage
                     | Action::MachineConfig
                     | Action::MachineReset

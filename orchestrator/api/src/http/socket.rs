@@ -11,18 +11,18 @@ use std::task::{Context, Poll};
 use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::clients::Held;
 use super::dismissal::Dismissal;
+use super::guest::Kept;
 
 pub(super) struct Socket<Stream> {
     stream: Stream,
     /// `None` once it has come.
     dismissal: Option<Dismissal>,
-    _held: Arc<Mutex<Held>>,
+    _held: Arc<Mutex<Kept>>,
 }
 
 impl<Stream> Socket<Stream> {
-    pub(super) fn new(stream: Stream, held: Arc<Mutex<Held>>, dismissal: Dismissal) -> Self {
+    pub(super) fn new(stream: Stream, held: Arc<Mutex<Kept>>, dismissal: Dismissal) -> Self {
         Self { stream, dismissal: Some(dismissal), _held: held }
     }
 

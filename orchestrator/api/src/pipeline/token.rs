@@ -18,6 +18,7 @@ use crate::admission::{Operation as Doing, Options, Review, Warnings};
 use crate::auth::User;
 use crate::auth::token::{self, TokenError, account_name};
 use crate::seams;
+use crate::sign_in::{Providers, SignInError};
 use crate::status::Status;
 use crate::tokens::{Bound, Claims, Keys, Named, POD_SECONDS};
 
@@ -186,18 +187,45 @@ impl Pipeline {
         let wanted: Vec<String> = wanted.filter_map(Value::as_str).map(str::to_owned).collect();
         let opened = self.token_keys().and_then(|keys| keys.open(token));
         let checked = match &opened {
-            None => Err(TokenError::Invalid),
+            None => self.review_outsider(token, wanted).await,
             Some(claims) => match audiences(claims, &wanted) {
-                Ok(audiences) => self.check_token_anew(claims).await?.map(|()| (claims, audiences)),
+                Ok(audiences) => {
+                    self.check_token_anew(claims).await?.map(|()| (token::user(claims), audiences))
+                }
                 Err(error) => Err(error),
-            },
+            }
+            .map_err(|error| error.to_string()),
         };
         Ok(match checked {
-            Ok((claims, audiences)) => json!({
-                "authenticated": true, "user": user_info(&token::user(claims)), "audiences": audiences,
+            Ok((user, audiences)) => json!({
+                "authenticated": true, "user": user_info(&user), "audiences": audiences,
             }),
             Err(error) => json!({"user": {}, "error": format!("[{error}]")}),
         })
+    }
+
+    /// The same on a server that takes tokens of identity providers.
+    pub(crate) fn with_providers(mut self, providers: Arc<Providers>) -> Self {
+        self.providers = Some(providers);
+        self
+    }
+
+    /// Whose a token is that the cluster has not signed. It is for the API, and for nobody else.
+    async fn review_outsider(
+        &self,
+        token: &str,
+        wanted: Vec<String>,
+    ) -> Result<(User, Vec<String>), String> {
+        let opened = match &self.providers {
+            Some(providers) => providers.open_patiently(self, token).await,
+            None => Err(SignInError::Unknown),
+        };
+        let user = opened.map_err(|error| error.to_string())?.user;
+        let api = vec![self.config.issuer.clone()];
+        if wanted.is_empty() || wanted.contains(&self.config.issuer) {
+            return Ok((user, api));
+        }
+        Err(TokenError::Audience(api, wanted).to_string())
     }
 }
 

@@ -13,6 +13,9 @@ fn example(resource: &str) -> Value {
     match resource {
         "configmaps" | "namespaces" | "nodes" | "secrets" | "serviceaccounts" | "leases"
         | "endpoints" | "machines" | "people" => json!({}),
+        "auditlogs" => {
+            json!({"spec": {"machineLog": true, "policy": {"rules": [{"level": "None"}]}}})
+        }
         "certificatesigningrequests" => {
             let key = rcgen::KeyPair::generate().expect("a key");
             let request = rcgen::CertificateParams::default().serialize_request(&key);
@@ -55,6 +58,9 @@ fn example(resource: &str) -> Value {
             json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}})
         }
         "schedulerprofiles" => json!({"spec": {"strategy": "MostAllocated"}}),
+        "identityproviders" => json!({"spec": {
+            "issuer": {"url": "https://example.com", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub", "prefix": ""}},
+        }}),
         "ipaddresses" => json!({"spec": {"parentRef": {"resource": "gateways", "name": "g"}}}),
         "limitranges" => json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}}),
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => json!({}),
@@ -132,7 +138,7 @@ fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
 /// What objects may be called.
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
-        "clusterupgrades" => vec!["cluster"],
+        "auditlogs" | "clusterupgrades" => vec!["cluster"],
         "customresourcedefinitions" => vec!["lives.example.org"],
         "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
         _ => vec!["life-a", "life-b"],

@@ -26,6 +26,14 @@ pub(super) struct Machines {
     taken_bytes: Mutex<usize>,
     /// The uids of the pods that n1 says it has.
     pods: Mutex<Vec<Value>>,
+    /// Where it has its audit log.
+    audit: std::path::PathBuf,
+}
+
+impl Machines {
+    pub(super) fn with_audit(audit: std::path::PathBuf) -> Self {
+        Self { audit, ..Self::default() }
+    }
 }
 
 fn refused(check: &str) -> Status {
@@ -41,6 +49,14 @@ impl MachineStreams for Machines {
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         let line = format!("{machine} {options:?}\n");
         Box::pin(async move { Ok(stream::once(async move { Ok(line.into()) }).boxed()) })
+    }
+
+    fn audit<'a>(
+        &'a self,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        let folder = self.audit.clone();
+        Box::pin(async { podium_api::audit::files::read(folder).await.map_err(Status::internal) })
     }
 
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>> {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
-use podium_api::Status;
 use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
+use podium_api::{Status, audit};
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
 use podium_init::recorder::kmsg::Line;
 use podium_init::recorder::{self, Boot, COPIES};
@@ -22,6 +22,9 @@ use tokio::task::spawn_blocking;
 
 use super::orders;
 use crate::last_words::KernelLog;
+
+/// Where the API of a voter has the files of the audit log. They stay when it votes no more.
+pub(crate) const AUDIT_FOLDER: &str = "/var/lib/podium/audit";
 
 /// Puts an image of so many bytes into the other slot, or says which checks it has failed.
 pub(crate) type TakeImage =
@@ -60,6 +63,13 @@ impl MachineStreams for ThisMachine {
             let log = KernelLog::open().map_err(Status::internal)?;
             Ok(text.chain(follow(log, page.until)).boxed())
         })
+    }
+
+    fn audit<'a>(
+        &'a self,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async { audit::files::read(AUDIT_FOLDER.into()).await.map_err(Status::internal) })
     }
 
     fn report<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Value, Status>> {

@@ -30,6 +30,7 @@ fn what_a_voter_asks_stays_as_it_is() {
     check(&Ask::Connect { pod: pod(), port: 6379 }, b"\x03\x07default\x01a\x01u\xeb\x31");
     let order = podium_api::machines::Order::KeepConfig { digest: "ab".to_owned() };
     check(&Ask::MachineOrder { machine: "n1".to_owned(), order }, b"\x0a\x02n1\x02\x02ab");
+    check(&Ask::MachineAudit { machine: "n1".to_owned() }, b"\x0b\x02n1");
     check(&Ask::Reach { pod: pod(), port: 6379 }, b"\x07\x07default\x01a\x01u\xeb\x31");
     let options = LogOptions { container: "c".to_owned(), ..LogOptions::default() };
     let said = b"\x08\x07default\x01a\x01u\x01c\0\0\0\0\0\0\x01";

@@ -53,6 +53,14 @@ pub(crate) async fn machine_log(
     Ok(parts(open_newer(session, ask).await?))
 }
 
+/// The audit log that the machine behind `session` has.
+pub(crate) async fn machine_audit(
+    session: impl Session,
+    machine: &str,
+) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
+    Ok(parts(open_newer(session, Ask::MachineAudit { machine: machine.to_owned() }).await?))
+}
+
 /// How the machine behind `session` is.
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
     let ask = Ask::MachineReport { machine: machine.to_owned() };

@@ -53,6 +53,9 @@ where
             let log = machine.log(&name, options).await;
             return give_log(stream, log).await;
         }
+        Ask::MachineAudit { machine: name } => {
+            return give_log(stream, machine.audit(&name).await).await;
+        }
         Ask::MachineReport { machine: name } => {
             return give_log(stream, machine.report(&name).await.map(document)).await;
         }

@@ -47,6 +47,8 @@ pub(super) enum Ask {
     MachineUsage { machine: String, depth: Depth },
     /// What an administrator wants of the machine; its answer is output in JSON.
     MachineOrder { machine: String, order: Order },
+    /// The files of the audit log that the machine has, as output.
+    MachineAudit { machine: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

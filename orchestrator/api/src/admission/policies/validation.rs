@@ -41,11 +41,16 @@ pub(super) async fn validate(
             break;
         }
     }
+    let note = |key: &str, value: &str| {
+        if !review.annotate(key, value) {
+            tracing::info!("audit: {key}: {value}");
+        }
+    };
     if !annotations.failures.is_empty() {
-        tracing::info!("audit: {FAILURES}: {}", json!(annotations.failures));
+        note(FAILURES, &json!(annotations.failures).to_string());
     }
     for (key, values) in &annotations.own {
-        tracing::info!("audit: {key}: {}", values.join(", "));
+        note(key, &values.join(", "));
     }
     outcome
 }

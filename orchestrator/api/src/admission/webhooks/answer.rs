@@ -1,5 +1,7 @@
 //! What a webhook has said, and how much of it reaches the client.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
@@ -12,6 +14,7 @@ const MOST_WARNINGS: usize = 32;
 /// A refusal becomes an Event and a condition. Engines of policies fill some pages.
 const MESSAGE_BYTES: usize = 16 * 1024;
 const MOST_CAUSES: usize = 64;
+const MOST_ANNOTATIONS: usize = 64;
 /// Those that clients know.
 const REASONS: [&str; 18] = [
     "AlreadyExists",
@@ -46,6 +49,8 @@ pub(super) struct Question<'a> {
 /// An answer that makes sense.
 pub(super) struct Verdict {
     pub(super) warnings: Vec<String>,
+    /// For the audit log.
+    pub(super) annotations: Vec<(String, String)>,
     /// What is to be changed, or the refusal.
     pub(super) outcome: Result<Option<json_patch::Patch>, Status>,
 }
@@ -68,6 +73,7 @@ struct Response {
     patch: Option<String>,
     patch_type: Option<String>,
     warnings: Option<Vec<String>>,
+    audit_annotations: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -122,7 +128,10 @@ impl Question<'_> {
             (Some(true), _) => Ok(None),
             _ => Err(response.status.unwrap_or_default().status(self.name)),
         };
-        Ok(Verdict { warnings: few(response.warnings.unwrap_or_default()), outcome })
+        let annotations = response.audit_annotations.into_iter().flatten().take(MOST_ANNOTATIONS);
+        let annotations =
+            annotations.map(|(key, value)| (format!("{}/{key}", self.name), value)).collect();
+        Ok(Verdict { warnings: few(response.warnings.unwrap_or_default()), annotations, outcome })
     }
 
     fn check(&self, response: &Response) -> Result<(), String> {

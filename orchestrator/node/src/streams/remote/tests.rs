@@ -113,6 +113,14 @@ impl MachineStreams for Echo {
         Box::pin(async { Ok(stream::once(async { Ok(Bytes::from(line)) }).boxed()) })
     }
 
+    fn audit<'a>(
+        &'a self,
+        machine: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
+        let lines = ["{}\n".repeat(PART_BYTES), machine.to_owned()];
+        Box::pin(async { Ok(stream::iter(lines).map(|line| Ok(Bytes::from(line))).boxed()) })
+    }
+
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move { Ok(json!({"hostname": machine, "rest": "x".repeat(PART_BYTES)})) })
     }
@@ -288,6 +296,9 @@ async fn a_machine_tells_what_it_said_and_how_it_is() {
     let log = machine_log(session().0, "n2", options).await.expect("opened");
     let log: Vec<Bytes> = log.try_collect().await.expect("whole");
     assert_eq!(log.concat(), format!("n2 {options:?}").into_bytes());
+    let audit = super::machine_audit(session().0, "n2").await.expect("opened");
+    let audit: Vec<Bytes> = audit.try_collect().await.expect("whole");
+    assert_eq!(audit.concat(), format!("{}n2", "{}\n".repeat(PART_BYTES)).into_bytes());
     let report = machine_report(session().0, "n2").await.expect("a report");
     assert_eq!(report["hostname"], "n2");
     let usage = super::machine_usage(session().0, "n2", Depth::Load).await.expect("in many parts");

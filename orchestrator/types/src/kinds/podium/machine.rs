@@ -41,6 +41,7 @@ pub(in crate::kinds) fn definition() -> Definition {
 fn subresources() -> Vec<Subresource> {
     let part = |name, verbs, action| Subresource { name, kind: None, verbs, action };
     vec![
+        part("audit", &[Verb::Get], Action::MachineAudit),
         part("config", &[Verb::Create, Verb::Get, Verb::Update], Action::MachineConfig),
         part("image", &[Verb::Create], Action::MachineImage),
         part("log", &[Verb::Get], Action::MachineLog),

@@ -1,0 +1,133 @@
+//! From queues to sinks. A queue has a task for as long as something is in it, so an idle server does nothing.
+//!
+//! A batch that fails is tried again, ever more rarely, at what the AuditLog names by then: a wrong URL loses nothing if it is mended
+//! while the queue has room. A sink may so get a batch twice.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::queue::{Queue, Sink, line};
+use super::{Auditor, files};
+use crate::callbacks::{CallError, Patience};
+
+/// Before each batch: events come in company, and nobody waits for them.
+const GATHERING: Duration = Duration::from_millis(200);
+/// Between two attempts, at the most.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A webhook's answer says nothing but its status.
+const PATIENCE: Patience = Patience { time: Duration::from_secs(30), answer_bytes: 64 * 1024 };
+/// What a server that ends waits for sinks: a few batches.
+const CLOSING_TIME: Duration = Duration::from_secs(1);
+
+/// Why a batch was not taken.
+enum Failure {
+    /// It may be, later.
+    Passing(String),
+    /// Not this one, ever.
+    Final(String),
+}
+
+impl Auditor {
+    /// Lets an event wait for these sinks. Does not wait itself.
+    pub(super) fn send(self: &Arc<Self>, sinks: &[&Arc<Sink>], event: &Value) {
+        let mut text = None;
+        for sink in sinks {
+            let text = text.get_or_insert_with(|| line(event)).clone();
+            if self.queue(sink.place()).push(sink, event, text) {
+                self.busy.send_modify(|busy| *busy += 1);
+                self.home.spawn(Arc::clone(self).serve(sink.place()));
+            }
+        }
+    }
+
+    /// Gives sinks a moment for what waits; nothing is tried twice after that.
+    pub(crate) async fn close(&self) {
+        let mut busy = self.busy.subscribe();
+        if timeout(CLOSING_TIME, busy.wait_for(|busy| *busy == 0)).await.is_err() {
+            tracing::warn!("audit events still wait for their sink at the end");
+        }
+        self.closed.send_replace(true);
+    }
+
+    fn queue(&self, place: usize) -> MutexGuard<'_, Queue> {
+        self.queues[place].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn serve(self: Arc<Self>, place: usize) {
+        loop {
+            sleep(GATHERING).await;
+            let Some((sink, batch)) = self.queue(place).take() else { break };
+            if !self.insist(Arc::clone(&sink), &batch).await {
+                self.queue(place).count_dropped(&sink, batch.len());
+            }
+        }
+        self.busy.send_modify(|busy| *busy -= 1);
+    }
+
+    /// Says whether the batch was taken in the end.
+    async fn insist(&self, mut sink: Arc<Sink>, batch: &[Bytes]) -> bool {
+        let (mut pause, mut closed) = (GATHERING, self.closed.subscribe());
+        loop {
+            match self.deliver(&sink, batch).await {
+                Ok(()) => return true,
+                Err(Failure::Final(why)) => {
+                    tracing::warn!(sink = sink.name(), why, "audit events are refused");
+                    return false;
+                }
+                Err(Failure::Passing(why)) if pause == GATHERING => {
+                    tracing::warn!(sink = sink.name(), why, "audit events have to wait");
+                }
+                Err(Failure::Passing(_)) => {}
+            }
+            if timeout(pause, closed.wait_for(|closed| *closed)).await.is_ok() {
+                return false;
+            }
+            pause = PAUSE_MAX.min(pause * 2);
+            let Some(setup) = self.setup() else { return false };
+            let Some(heir) = setup.sinks.iter().find(|it| it.place() == sink.place()) else {
+                return false;
+            };
+            sink = Arc::clone(heir);
+        }
+    }
+
+    async fn deliver(&self, sink: &Sink, batch: &[Bytes]) -> Result<(), Failure> {
+        let lines = batch.to_vec();
+        let written = match sink {
+            Sink::Webhook(callee) => {
+                let callbacks = &self.pipeline.outside().callbacks;
+                return match callbacks.post(callee, list(batch), PATIENCE).await {
+                    Ok(_) | Err(CallError::TooLarge(_)) => Ok(()),
+                    Err(error @ CallError::Refused(400 | 413 | 422)) => {
+                        Err(Failure::Final(error.to_string()))
+                    }
+                    Err(error) => Err(Failure::Passing(error.to_string())),
+                };
+            }
+            Sink::File(room) => {
+                let nowhere = || Failure::Final("this server has no folder for them".to_owned());
+                let (folder, room) = (self.folder.get().ok_or_else(nowhere)?.clone(), *room);
+                spawn_blocking(move || files::append(&folder, room, &lines))
+            }
+            Sink::MachineLog => spawn_blocking(move || {
+                for line in lines {
+                    tracing::info!(target: "audit", "{}", String::from_utf8_lossy(&line));
+                }
+                Ok(())
+            }),
+        };
+        let written = written.await.map_err(|error| Failure::Final(error.to_string()))?;
+        written.map_err(|error| Failure::Passing(error.to_string()))
+    }
+}
+
+/// An EventList.
+fn list(batch: &[Bytes]) -> Bytes {
+    let head = br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
+    [&head[..], &batch.join(&b','), b"]}"].concat().into()
+}

@@ -1,0 +1,120 @@
+//! The audit log on a disk: an event on each line, in files that are numbered as they were begun (`7.log`). The oldest ones go.
+//!
+//! Nothing is remembered between two batches, so a server that was killed goes on like any other. Nothing is synced either: the
+//! store's log is on the same disk, and would wait for that.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use tokio::io::{AsyncReadExt as _, Take};
+use tokio::task::spawn_blocking;
+
+/// What is read at once.
+const PIECE_BYTES: usize = 32 * 1024;
+
+/// How much is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Room {
+    /// A file has no more, unless one batch has.
+    pub(super) file_bytes: u64,
+    /// Files beside the one that is written.
+    pub(super) backups: u64,
+}
+
+/// All events that the folder has now, the oldest first; none if it is not there.
+///
+/// # Errors
+/// The disk's.
+pub async fn read(folder: PathBuf) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+    let files = spawn_blocking(move || open_all(&folder)).await??;
+    let pieces = |(file, bytes): (File, u64)| {
+        stream::try_unfold(tokio::fs::File::from_std(file).take(bytes), next_piece)
+    };
+    Ok(stream::iter(files).map(pieces).map(Ok::<_, io::Error>).try_flatten().boxed())
+}
+
+/// Adds lines: all of them, or none.
+pub(super) fn append(folder: &Path, room: Room, lines: &[Bytes]) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let mut text = lines.join(&b'\n');
+    text.push(b'\n');
+    let numbers = numbers(folder)?;
+    let mut number = numbers.last().copied().unwrap_or(1);
+    let (mut file, mut bytes) = open(folder, number)?;
+    if bytes > 0 && bytes + text.len() as u64 > room.file_bytes {
+        number += 1;
+        (file, bytes) = open(folder, number)?;
+    }
+    // Before the write: that makes room on a full disk.
+    for old in numbers.into_iter().filter(|old| number - old > room.backups) {
+        fs::remove_file(path(folder, old))?;
+    }
+    // Half a line would spoil the next one. If this fails too, `open` sees to it.
+    file.write_all(&text).inspect_err(|_| drop(file.set_len(bytes)))
+}
+
+/// A file to add to, and its length. A line that a power cut has left open is ended.
+fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
+    let mut file =
+        OpenOptions::new().read(true).append(true).create(true).open(path(folder, number))?;
+    let (bytes, mut last) = (file.metadata()?.len(), [b'\n']);
+    if bytes > 0 {
+        file.read_exact_at(&mut last, bytes - 1)?;
+    }
+    if last == [b'\n'] {
+        return Ok((file, bytes));
+    }
+    file.write_all(b"\n")?;
+    Ok((file, bytes + 1))
+}
+
+/// With their lengths. What is open can be read to its end, whatever goes meanwhile.
+fn open_all(folder: &Path) -> io::Result<Vec<(File, u64)>> {
+    let numbers = unless_gone(numbers(folder))?.unwrap_or_default();
+    let mut files = Vec::new();
+    for number in numbers {
+        if let Some(file) = unless_gone(File::open(path(folder, number)))? {
+            let bytes = file.metadata()?.len();
+            files.push((file, bytes));
+        }
+    }
+    Ok(files)
+}
+
+async fn next_piece(
+    mut file: Take<tokio::fs::File>,
+) -> io::Result<Option<(Bytes, Take<tokio::fs::File>)>> {
+    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let bytes = file.read_buf(&mut piece).await?;
+    Ok((bytes > 0).then(|| (piece.into(), file)))
+}
+
+fn unless_gone<Found>(found: io::Result<Found>) -> io::Result<Option<Found>> {
+    match found {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Of the files that are there, rising.
+fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let name = entry?.file_name();
+        numbers
+            .extend(name.to_str().and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok()));
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+fn path(folder: &Path, number: u64) -> PathBuf {
+    folder.join(format!("{number}.log"))
+}
+
+#[cfg(test)]
+mod tests;

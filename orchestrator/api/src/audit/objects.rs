@@ -1,0 +1,85 @@
+//! What an event has of the objects in a request and in its answer. Pure.
+
+use serde_json::Value;
+
+use super::policy::{Object, Verdict};
+
+/// A larger object is left out: a few of them would fill a queue.
+pub(super) const OBJECT_BYTES: usize = 256 * 1024;
+/// What stands where a token stood.
+const HIDDEN: &str = "[redacted]";
+
+/// How the objects of one request are kept.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Objects {
+    have_tokens: bool,
+    omit_managed_fields: bool,
+}
+
+impl Objects {
+    /// `None` if what travels is no object of the API.
+    pub(super) fn of(object: &Object, verdict: &Verdict) -> Option<Self> {
+        let have_tokens = have_tokens(object);
+        let omit_managed_fields = verdict.omits_managed_fields;
+        (!is_config(object)).then_some(Self { have_tokens, omit_managed_fields })
+    }
+
+    /// The object as an event has it; `None` if it is too large.
+    pub(super) fn keep(self, mut object: Value) -> Option<Value> {
+        if self.have_tokens {
+            hide_tokens(&mut object);
+        }
+        if self.omit_managed_fields {
+            omit_managed_fields(&mut object);
+            let items = object.get_mut("items").and_then(Value::as_array_mut);
+            items.into_iter().flatten().for_each(omit_managed_fields);
+        }
+        (object.to_string().len() <= OBJECT_BYTES).then_some(object)
+    }
+}
+
+/// Whether a refusal that quotes what was sent would give a secret away.
+pub(super) fn is_secret(object: &Object) -> bool {
+    is_config(object) || have_tokens(object) || matches!(names(object), ("", "secrets", _))
+}
+
+/// A machine's config has the cluster's secrets.
+fn is_config(object: &Object) -> bool {
+    names(object) == ("podium.dev", "machines", "config")
+}
+
+fn have_tokens(object: &Object) -> bool {
+    matches!(
+        names(object),
+        ("", "serviceaccounts", "token") | ("authentication.k8s.io", "tokenreviews", _)
+    )
+}
+
+fn names(object: &Object) -> (&str, &str, &str) {
+    (&object.api_group, &object.resource, &object.subresource)
+}
+
+/// Wherever they are, as a table has its objects further down. `kubectl apply` repeats the whole object in an annotation, and a
+/// refusal may quote it.
+fn hide_tokens(object: &mut Value) {
+    let mut waiting = vec![object];
+    while let Some(value) = waiting.pop() {
+        match value {
+            Value::Array(items) => waiting.extend(items),
+            Value::Object(fields) => {
+                fields.retain(|name, _| !matches!(name.as_str(), "annotations" | "message"));
+                if let Some(token) = fields.get_mut("token") {
+                    *token = HIDDEN.into();
+                }
+                waiting.extend(fields.values_mut());
+            }
+            _ => {}
+        }
+    }
+}
+
+fn omit_managed_fields(object: &mut Value) {
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.remove("managedFields");
+    }
+}

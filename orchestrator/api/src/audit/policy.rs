@@ -1,0 +1,148 @@
+//! How much is written down of a request: a Policy of `audit.k8s.io/v1`. The first rule that fits counts. Pure.
+
+use serde::{Deserialize, Serialize};
+
+use crate::auth::User;
+
+/// What a request asks for, by its method and path alone: also if there is no such thing.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Asked {
+    /// As roles spell it.
+    pub(crate) verb: String,
+    pub(crate) path: String,
+    /// `None` if the path is of no resource.
+    pub(crate) object: Option<Object>,
+}
+
+/// What a path of a resource names. What it does not name is empty.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Object {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) api_group: String,
+    pub(crate) api_version: String,
+    pub(crate) resource: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) subresource: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) namespace: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Level {
+    None,
+    Metadata,
+    Request,
+    RequestResponse,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    RequestReceived,
+    /// Only of answers that go on.
+    ResponseStarted,
+    ResponseComplete,
+    /// Never: a panic ends the server.
+    Panic,
+}
+
+/// What is written of one request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Verdict {
+    pub(super) level: Level,
+    pub(super) omitted: Vec<Stage>,
+    pub(super) omits_managed_fields: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Policy {
+    rules: Vec<Rule>,
+    omit_stages: Vec<Stage>,
+    omit_managed_fields: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Rule {
+    level: Option<Level>,
+    users: Vec<String>,
+    user_groups: Vec<String>,
+    verbs: Vec<String>,
+    resources: Vec<Resources>,
+    namespaces: Vec<String>,
+    #[serde(rename = "nonResourceURLs")]
+    paths: Vec<String>,
+    omit_stages: Vec<Stage>,
+    omit_managed_fields: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Resources {
+    group: String,
+    resources: Vec<String>,
+    resource_names: Vec<String>,
+}
+
+impl Policy {
+    /// `None` if nothing is written. There is no user where what was shown has proven nothing.
+    pub(super) fn verdict(&self, user: Option<&User>, asked: &Asked) -> Option<Verdict> {
+        let rule = self.rules.iter().find(|rule| rule.fits(user, asked))?;
+        Some(Verdict {
+            level: rule.level.filter(|level| *level != Level::None)?,
+            omitted: self.omit_stages.iter().chain(&rule.omit_stages).copied().collect(),
+            omits_managed_fields: rule.omit_managed_fields.unwrap_or(self.omit_managed_fields),
+        })
+    }
+}
+
+impl Rule {
+    fn fits(&self, user: Option<&User>, asked: &Asked) -> bool {
+        let is_about_objects = !self.resources.is_empty() || !self.namespaces.is_empty();
+        let fits_subject = match &asked.object {
+            Some(object) => {
+                self.paths.is_empty()
+                    && any(&self.namespaces, |namespace| *namespace == object.namespace)
+                    && any(&self.resources, |resources| resources.fit(object))
+            }
+            None => !is_about_objects && any(&self.paths, |path| fits_path(path, &asked.path)),
+        };
+        fits_subject
+            && any(&self.verbs, |verb| *verb == asked.verb)
+            && any(&self.users, |name| user.is_some_and(|user| user.name == *name))
+            && any(&self.user_groups, |group| user.is_some_and(|user| user.is_in(group)))
+    }
+}
+
+impl Resources {
+    fn fit(&self, object: &Object) -> bool {
+        let fits = |pattern: &String| match pattern.split_once('/') {
+            None if pattern == "*" => true,
+            None => *pattern == object.resource && object.subresource.is_empty(),
+            // As in Kubernetes, that is the objects themselves, too.
+            Some((resource, "*")) => resource == object.resource,
+            Some((resource, part)) => {
+                let is_of_it = resource == "*" || resource == object.resource;
+                is_of_it && !part.is_empty() && part == object.subresource
+            }
+        };
+        (self.group == "*" || self.group == object.api_group)
+            && any(&self.resources, fits)
+            && any(&self.resource_names, |name| *name == object.name)
+    }
+}
+
+/// A list that is empty asks for nothing.
+fn any<Item>(list: &[Item], fits: impl Fn(&Item) -> bool) -> bool {
+    list.is_empty() || list.iter().any(fits)
+}
+
+fn fits_path(pattern: &str, path: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == path, |front| path.starts_with(front))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,76 @@
+use serde_json::{Value, json};
+
+use super::*;
+
+/// `get /version`, or `get GROUP RESOURCE SUBRESOURCE NAMESPACE NAME` with a dash for what is empty.
+fn asked(text: &str) -> Asked {
+    let word = |word: &str| if word == "-" { String::new() } else { word.to_owned() };
+    let mut words = text.split(' ').map(word);
+    let mut next = || words.next().expect("a word");
+    let (verb, first) = (next(), next());
+    if first.starts_with('/') {
+        return Asked { verb, path: first, object: None };
+    }
+    let (resource, subresource, namespace, name) = (next(), next(), next(), next());
+    let object =
+        Object { api_group: first, resource, subresource, namespace, name, ..Object::default() };
+    Asked { verb, path: "/api/…".to_owned(), object: Some(object) }
+}
+
+fn policy(policy: Value) -> Policy {
+    serde_json::from_value(policy).expect("a policy")
+}
+
+#[test]
+fn a_rule_fits_what_it_would_in_kubernetes() {
+    let anna = User::authenticated("anna", ["team".to_owned()]);
+    let of = |resources: &str| json!({"resources": [{"resources": [resources]}]});
+    let named = json!({"resources": [{"resources": ["pods"], "resourceNames": ["p"]}]});
+    let (pod, log, scale) =
+        ("get - pods - a p", "get - pods log a p", "get apps deployments scale a d");
+    let all = [pod, log, scale, "delete - nodes - - n", "get /healthz/ping"];
+    for (mut rule, expected) in [
+        (json!({}), "11111"),
+        (json!({"users": ["bob", "anna"], "userGroups": ["team"]}), "11111"),
+        (json!({"users": ["bob"]}), "00000"),
+        (json!({"userGroups": ["others"]}), "00000"),
+        (json!({"verbs": ["delete"]}), "00010"),
+        (json!({"namespaces": ["a"]}), "11100"),
+        (json!({"namespaces": [""]}), "00010"),
+        (json!({"resources": [{"group": "apps"}]}), "00100"),
+        (json!({"resources": [{"group": "*", "resources": ["*/scale"]}]}), "00100"),
+        (of("pods"), "10000"),
+        (of("pods/log"), "01000"),
+        (of("pods/*"), "11000"),
+        (of("*"), "11010"),
+        (named, "10000"),
+        (json!({"resources": [{"resources": ["*"], "resourceNames": ["n"]}]}), "00010"),
+        (json!({"nonResourceURLs": ["*"]}), "00001"),
+        (json!({"nonResourceURLs": ["/healthz*"]}), "00001"),
+        (json!({"nonResourceURLs": ["/healthz"]}), "00000"),
+    ] {
+        rule["level"] = json!("Metadata");
+        let policy = policy(json!({"rules": [rule]}));
+        let fits =
+            |text| if policy.verdict(Some(&anna), &asked(text)).is_some() { '1' } else { '0' };
+        assert_eq!(all.into_iter().map(fits).collect::<String>(), expected, "{rule}");
+    }
+}
+
+#[test]
+fn the_first_rule_counts_with_what_the_policy_omits() {
+    let policy = policy(
+        json!({"omitStages": ["RequestReceived"], "omitManagedFields": true, "rules": [
+            {"level": "None", "users": ["admin"]},
+            {"level": "Request", "verbs": ["get"], "omitStages": ["ResponseStarted"], "omitManagedFields": false},
+            {"level": "RequestResponse"},
+        ]}),
+    );
+    assert_eq!(policy.verdict(Some(&User::admin()), &asked("get /version")), None);
+    let omitted = vec![Stage::RequestReceived, Stage::ResponseStarted];
+    let second = Verdict { level: Level::Request, omitted, omits_managed_fields: false };
+    assert_eq!(policy.verdict(None, &asked("get /version")), Some(second));
+    let omitted = vec![Stage::RequestReceived];
+    let third = Verdict { level: Level::RequestResponse, omitted, omits_managed_fields: true };
+    assert_eq!(policy.verdict(None, &asked("post /version")), Some(third));
+}

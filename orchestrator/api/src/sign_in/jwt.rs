@@ -1,0 +1,140 @@
+//! Tokens that others have signed (RFC 7515), and their public keys (RFC 7517, 7518). Pure.
+//!
+//! A token says by which algorithm it is signed, and is believed only as far as that fits the key. There are no algorithms without a
+//! public key (`none`, `HS256`), and keys that a token brings along or points to are not looked at.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// As much as the head of a stranger's request may have.
+const TOKEN_BYTES_MAX: usize = 16 * 1024;
+/// A token that names no key is tried with so many. Each takes up to a millisecond, and providers have two or three.
+const TRIED_KEYS_MAX: usize = 4;
+
+/// A token that anybody may have made.
+pub(super) struct Token<'a> {
+    header: Header,
+    /// An object.
+    pub(super) claims: Value,
+    signed: &'a str,
+    signature: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    #[serde(default)]
+    kid: String,
+    /// Extensions that have to be understood; none is.
+    #[serde(default)]
+    crit: Vec<String>,
+}
+
+/// The keys of a provider.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct KeySet(Vec<Key>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Key {
+    id: String,
+    /// Empty if it is for all that fit it.
+    algorithm: String,
+    public: Public,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Public {
+    Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
+    P256(Vec<u8>),
+    P384(Vec<u8>),
+}
+
+impl<'a> Token<'a> {
+    pub(super) fn parse(text: &'a str) -> Option<Self> {
+        if text.len() > TOKEN_BYTES_MAX {
+            return None;
+        }
+        let (signed, signature) = text.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let header: Header = serde_json::from_slice(&bytes(header)?).ok()?;
+        let claims: Value = serde_json::from_slice(&bytes(claims)?).ok()?;
+        let signature = bytes(signature)?;
+        (header.crit.is_empty() && claims.is_object()).then_some(Self {
+            header,
+            claims,
+            signed,
+            signature,
+        })
+    }
+}
+
+impl KeySet {
+    /// `None` if it is no JWK Set. Keys of other kinds, and for other uses, are passed over.
+    pub(super) fn read(set: &Value) -> Option<Self> {
+        Some(Self(set["keys"].as_array()?.iter().filter_map(Key::read).collect()))
+    }
+
+    pub(super) fn has_signed(&self, token: &Token<'_>) -> bool {
+        let Header { alg, kid, .. } = &token.header;
+        let named = self.0.iter().filter(|key| kid.is_empty() || key.id == *kid);
+        let fitting = named.filter(|key| key.algorithm.is_empty() || key.algorithm == *alg);
+        fitting.take(TRIED_KEYS_MAX).any(|key| key.public.has_signed(token))
+    }
+}
+
+impl Key {
+    fn read(key: &Value) -> Option<Self> {
+        let text = |field: &str| key[field].as_str().unwrap_or_default();
+        let part = |field: &str| bytes(text(field).trim_end_matches('='));
+        // Some write numbers with a sign.
+        let number = |field| Some(part(field)?.into_iter().skip_while(|byte| *byte == 0).collect());
+        let point = || Some([vec![4], part("x")?, part("y")?].concat());
+        let public = match (text("use"), text("kty"), text("crv")) {
+            ("" | "sig", "RSA", _) => Public::Rsa { modulus: number("n")?, exponent: number("e")? },
+            ("" | "sig", "EC", "P-256") => Public::P256(point()?),
+            ("" | "sig", "EC", "P-384") => Public::P384(point()?),
+            _ => return None,
+        };
+        Some(Self { id: text("kid").to_owned(), algorithm: text("alg").to_owned(), public })
+    }
+}
+
+impl Public {
+    fn has_signed(&self, token: &Token<'_>) -> bool {
+        let (signed, signature) = (token.signed.as_bytes(), &token.signature);
+        let verified = match (self, token.header.alg.as_str()) {
+            (Self::Rsa { modulus, exponent }, algorithm) => {
+                let how = match algorithm {
+                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                RsaPublicKeyComponents { n: modulus, e: exponent }.verify(how, signed, signature)
+            }
+            (Self::P256(point), "ES256") => {
+                UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point)
+                    .verify(signed, signature)
+            }
+            (Self::P384(point), "ES384") => {
+                UnparsedPublicKey::new(&signature::ECDSA_P384_SHA384_FIXED, point)
+                    .verify(signed, signature)
+            }
+            _ => return false,
+        };
+        verified.is_ok()
+    }
+}
+
+fn bytes(part: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(part).ok()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,43 @@
+use serde_json::json;
+
+use super::*;
+
+/// Frozen: keys, and tokens that OpenSSL has signed with them.
+fn made() -> Value {
+    serde_json::from_str(include_str!("signed.json")).expect("JSON")
+}
+
+fn counts(keys: &Value, token: &str) -> bool {
+    let keys = KeySet::read(keys).expect("a set");
+    Token::parse(token).is_some_and(|token| keys.has_signed(&token))
+}
+
+#[test]
+fn every_algorithm_with_a_public_key_is_taken_and_no_changed_token() {
+    let made = made();
+    let good = made["good"].as_object().expect("tokens");
+    assert_eq!(good.len(), 9);
+    for (name, token) in good {
+        let token = token.as_str().expect("a token");
+        assert!(counts(&made, token), "{name}");
+        let mut parts: Vec<&str> = token.split('.').collect();
+        let other = URL_SAFE_NO_PAD.encode(r#"{"sub":"admin"}"#);
+        parts[1] = &other;
+        assert!(!counts(&made, &parts.join(".")), "{name}");
+    }
+}
+
+#[test]
+fn a_token_does_not_choose_how_it_is_checked() {
+    let made = made();
+    let bad = made["bad"].as_object().expect("tokens");
+    assert_eq!(bad.len(), 6);
+    for (name, token) in bad {
+        assert!(!counts(&made, token.as_str().expect("a token")), "{name}");
+    }
+    for (field, value) in [("alg", "RS256"), ("use", "enc")] {
+        let mut keys = made.clone();
+        keys["keys"][0][field] = json!(value);
+        assert!(!counts(&keys, made["good"]["PS256"].as_str().expect("a token")), "{field}");
+    }
+}

@@ -1,0 +1,174 @@
+//! AuditLog, our own kind: `podium.dev/v1`, cluster-scoped. Which requests to the API are written down, and where.
+//!
+//! There is one, named `cluster`. Its policy is a Policy of `audit.k8s.io/v1`, as it stands in a file for Kubernetes.
+//!
+//! Deliberately elsewhere: what the rules mean, and the events (`podium_api::audit`).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::identity_provider::{check_authorities, check_url};
+use crate::defaults::absent;
+use crate::object::{at, child_mut, list_at, map_of};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{AGE, Column, NAME, integer, name, since_creation, string};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names};
+
+/// `auditlogs.podium.dev`
+pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "auditlogs");
+
+/// What the one object is called.
+pub const CLUSTER: &str = "cluster";
+
+const LEVELS: [&str; 4] = ["None", "Metadata", "Request", "RequestResponse"];
+const STAGES: [&str; 4] = ["RequestReceived", "ResponseStarted", "ResponseComplete", "Panic"];
+/// Of files: the field, what it is if nobody says, and the most. 50 MiB hold some 70,000 events, and fit the smallest disk. All files are
+/// open while they are read.
+const FILES: [(&str, i64, i64); 2] = [("maxSize", 10, 1024), ("maxBackups", 4, 30)];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "AuditLog", AuditLog)
+    }
+}
+
+struct AuditLog;
+
+impl Rules for AuditLog {
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(Value::Object(file)) = child_mut(map_of(object), "spec").get_mut("file") {
+            for (field, default, _) in FILES {
+                absent(file, field, default);
+            }
+        }
+    }
+
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        let reason = format!("there is one AuditLog, and its name is {CLUSTER:?}");
+        if name == CLUSTER { Vec::new() } else { vec![reason] }
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        check_policy(report, &path.child("policy"), &spec["policy"]);
+        if sinks(spec).is_empty() {
+            report.required(&path, "at least one of file, webhook and machineLog");
+        }
+        let file = path.child("file");
+        for (field, _, most) in FILES {
+            if let Some(number) = spec["file"][field].as_i64().filter(|it| !(1..=most).contains(it))
+            {
+                report.invalid(&file.child(field), number, &format!("must be from 1 to {most}"));
+            }
+        }
+        if let Some(webhook) = spec.get("webhook") {
+            let path = path.child("webhook");
+            check_client(report, &path.child("clientConfig"), &webhook["clientConfig"]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        let rules = integer("Rules", "How many its policy has.");
+        vec![NAME, rules, string("Sinks", "Where events go."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let rules = list_at(object, &["spec", "policy", "rules"]).len();
+        let sinks = sinks(at(object, &["spec"])).join(",");
+        vec![name(object), rules.into(), sinks.into(), since_creation(object, now)]
+    }
+}
+
+fn sinks(spec: &Value) -> Vec<&'static str> {
+    let all = ["file", "webhook", "machineLog"].into_iter();
+    all.filter(|sink| spec[*sink].is_object() || spec[*sink] == true).collect()
+}
+
+fn check_policy(report: &mut Report, path: &Path<'_>, policy: &Value) {
+    report.one_of(&path.child("apiVersion"), &policy["apiVersion"], &["audit.k8s.io/v1"]);
+    report.one_of(&path.child("kind"), &policy["kind"], &["Policy"]);
+    check_stages(report, path, policy);
+    let (of_rules, rules) = (path.child("rules"), items(policy, "rules"));
+    if rules.is_empty() {
+        report.required(&of_rules, "without one nothing would be written down");
+    }
+    for (index, rule) in rules.iter().enumerate() {
+        let path = of_rules.index(index);
+        match &rule["level"] {
+            Value::Null => report.required(&path.child("level"), ""),
+            level => report.one_of(&path.child("level"), level, &LEVELS),
+        }
+        check_stages(report, &path, rule);
+        check_paths(report, &path.child("nonResourceURLs"), rule);
+        check_resources(report, &path.child("resources"), items(rule, "resources"));
+    }
+}
+
+fn check_stages(report: &mut Report, path: &Path<'_>, of: &Value) {
+    let path = path.child("omitStages");
+    for (index, stage) in items(of, "omitStages").iter().enumerate() {
+        report.one_of(&path.index(index), stage, &STAGES);
+    }
+}
+
+fn check_paths(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    let urls = items(rule, "nonResourceURLs");
+    let has = |field| !items(rule, field).is_empty();
+    if !urls.is_empty() && (has("resources") || has("namespaces")) {
+        report.forbidden(path, "a rule is either for resources or for other paths");
+    }
+    for (index, url) in urls.iter().enumerate() {
+        let url = url.as_str().unwrap_or_default();
+        let front = url.strip_suffix('*').unwrap_or(url);
+        if url != "*" && (!front.starts_with('/') || front.contains('*')) {
+            let detail = "must begin with a slash, and may have a * only at its end";
+            report.invalid(&path.index(index), url, detail);
+        }
+    }
+}
+
+fn check_resources(report: &mut Report, path: &Path<'_>, groups: &[Value]) {
+    for (index, resources) in groups.iter().enumerate() {
+        let (path, group) = (path.index(index), text(resources, "group"));
+        if !matches!(group, "" | "*") {
+            report.reasons(&path.child("group"), group, names::dns_subdomain(group));
+        }
+        if items(resources, "resources").is_empty() && !items(resources, "resourceNames").is_empty()
+        {
+            report.required(&path.child("resources"), "resourceNames are of some resource");
+        }
+    }
+}
+
+fn check_client(report: &mut Report, path: &Path<'_>, config: &Value) {
+    report.exactly_one(path, config, &["url", "service"]);
+    if let Some(url) = config["url"].as_str() {
+        check_url(report, &path.child("url"), url);
+    }
+    if let Some(service) = config.get("service") {
+        let path = path.child("service");
+        report.name(&path.child("namespace"), &service["namespace"], names::dns_label);
+        report.name(&path.child("name"), &service["name"], names::dns_label);
+        if let Some(port) = service["port"].as_i64() {
+            for reason in names::port_number(port) {
+                report.invalid(&path.child("port"), port, &reason);
+            }
+        }
+        let place = text(service, "path");
+        if !place.is_empty() && !place.starts_with('/') {
+            report.invalid(&path.child("path"), place, "must begin with a slash");
+        }
+    }
+    let bundle = STANDARD.decode(text(config, "caBundle")).unwrap_or_default();
+    if !bundle.is_empty() {
+        check_authorities(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! IdentityProvider, our own kind: `podium.dev/v1`, cluster-scoped. A provider of OpenID Connect whose ID tokens the API takes.
+//!
+//! Its spec is what an entry of `jwt` is in Kubernetes' AuthenticationConfiguration. That is a file on each server there; an object
+//! holds for all voters at once.
+//!
+//! Deliberately elsewhere: what a token is worth (`podium_api::sign_in`).
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::GroupResource;
+use crate::kinds::certificates::pem;
+use crate::object::at;
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
+use crate::validation::{Path, Report, items, text};
+
+/// `identityproviders.podium.dev`
+pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "identityproviders");
+
+/// Users and groups whose names begin so are the cluster's own.
+const OWN_PREFIXES: [&str; 2] = ["system:", "podium:"];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "IdentityProvider", IdentityProvider)
+    }
+}
+
+/// Whether a name of a user or a group is one that no provider gives.
+#[must_use]
+pub fn is_reserved(name: &str) -> bool {
+    OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+struct IdentityProvider;
+
+impl Rules for IdentityProvider {
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        check_issuer(report, &path.child("issuer"), &spec["issuer"]);
+        check_mappings(report, &path.child("claimMappings"), &spec["claimMappings"]);
+        let (rules, mut seen) = (path.child("claimValidationRules"), BTreeSet::new());
+        for (index, rule) in items(spec, "claimValidationRules").iter().enumerate() {
+            let path = rules.index(index);
+            if refuse(report, &path, rule, &["expression", "message"]) {
+                continue;
+            }
+            match text(rule, "claim") {
+                "" => report.required(&path.child("claim"), ""),
+                claim if !seen.insert(claim) => report.duplicate(&path.child("claim"), claim),
+                _ => {}
+            }
+        }
+        refuse(report, &path, spec, &["userValidationRules"]);
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("Issuer", "Who signs the tokens."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let issuer = text_cell(object, &["spec", "issuer", "url"], NONE);
+        vec![name(object), issuer, since_creation(object, now)]
+    }
+}
+
+/// Refuses those of some fields that say something, and tells whether there were any.
+fn refuse(report: &mut Report, path: &Path<'_>, object: &Value, fields: &[&str]) -> bool {
+    let before = report.count();
+    for field in fields {
+        if !text(object, field).is_empty() || !items(object, field).is_empty() {
+            report.not_yet(&path.child(field));
+        }
+    }
+    report.count() > before
+}
+
+fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
+    check_url(report, &path.child("url"), text(issuer, "url"));
+    let discovery = text(issuer, "discoveryURL");
+    if !discovery.is_empty() {
+        check_url(report, &path.child("discoveryURL"), discovery);
+    }
+    let authority = text(issuer, "certificateAuthority");
+    if !authority.is_empty() {
+        check_authorities(report, &path.child("certificateAuthority"), authority);
+    }
+    let (of_audiences, audiences) = (path.child("audiences"), items(issuer, "audiences"));
+    if audiences.is_empty() {
+        report.required(&of_audiences, "without one, tokens for any other program would count");
+    }
+    for (index, _) in audiences.iter().enumerate().filter(|(_, audience)| *audience == "") {
+        report.required(&of_audiences.index(index), "");
+    }
+    let policy = path.child("audienceMatchPolicy");
+    match text(issuer, "audienceMatchPolicy") {
+        "" if audiences.len() > 1 => report.required(&policy, "MatchAny, for several audiences"),
+        "" => {}
+        _ => report.one_of(&policy, &issuer["audienceMatchPolicy"], &["MatchAny"]),
+    }
+    refuse(report, path, issuer, &["egressSelectorType"]);
+}
+
+fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
+    for field in ["username", "groups", "uid"] {
+        let (path, mapping) = (path.child(field), &mappings[field]);
+        if refuse(report, &path, mapping, &["expression"]) {
+            continue;
+        }
+        let (has_claim, prefix) = (!text(mapping, "claim").is_empty(), text(mapping, "prefix"));
+        if !has_claim && (field == "username" || !prefix.is_empty()) {
+            report.required(&path.child("claim"), "");
+        } else if has_claim && field != "uid" && mapping["prefix"].is_null() {
+            report.required(&path.child("prefix"), "it may be empty, but that has to be said");
+        } else if is_reserved(prefix) {
+            report.invalid(&path.child("prefix"), prefix, "such names are the cluster's own");
+        }
+    }
+    refuse(report, path, mappings, &["extra"]);
+}
+
+/// A place that is asked over TLS, and nothing beside it.
+pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
+    let rest = url.strip_prefix("https://").unwrap_or_default();
+    let host = rest.split('/').next().unwrap_or_default();
+    let is_odd = |letter: char| !letter.is_ascii_graphic() || "?#".contains(letter);
+    if url.is_empty() {
+        report.required(path, "");
+    } else if host.is_empty() {
+        report.invalid(path, url, "must begin with https:// and a host");
+    } else if host.contains('@') || url.contains(is_odd) {
+        report.invalid(path, url, "may not have a user, a query, a fragment or spaces");
+    }
+}
+
+/// Certificates in PEM.
+pub(super) fn check_authorities(report: &mut Report, path: &Path<'_>, text: &str) {
+    match pem::read(text) {
+        Ok(found) if found.is_empty() => report.invalid(path, pem::OMITTED, "holds no certificate"),
+        Ok(_) => {}
+        Err(error) => report.invalid(path, pem::OMITTED, &error.to_string()),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;
