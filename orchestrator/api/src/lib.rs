@@ -30,6 +30,7 @@ mod memory;
 pub mod patch;
 pub mod pipeline;
 pub mod registry;
+pub mod scaling;
 pub mod seams;
 pub mod share;
 mod sign_in;

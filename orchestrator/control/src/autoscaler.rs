@@ -2,25 +2,30 @@
 //!
 //! ```text
 //!   meter: every ten seconds ─► nodes say what pods use ─► demand: so many would do ─► pace: so many for now ─► Advice ─► plan
+//!                         └──► servers of others, their metrics ─┘
 //! ```
 //!
 //! Only nodes with pods of an autoscaler are asked; without one, nothing is measured. What was wanted lately is in the leader's memory
 //! alone. A new leader takes the replicas that there are for just wanted, so a change of leader never hurries anything.
 
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
+use podium_types::kinds::autoscaling::inquiry::Scale;
 use podium_types::object::list_at;
-use podium_types::{Now, ObjectKey, Severity, Step, kinds};
+use podium_types::{Now, ObjectKey, Severity};
 use serde_json::{Value, json};
 
 use crate::controller::Controller;
-use crate::object::Object;
 use crate::plan::Plan;
 use crate::workload::status;
 use crate::world::{Change, World};
 
+mod custom;
 mod demand;
 mod meter;
 mod pace;
+mod target;
+
+use target::Workload;
 
 pub(crate) use meter::Meter;
 pub use meter::Summaries;
@@ -39,6 +44,8 @@ pub(crate) struct Advice {
     /// The replicas that there were. Once there are others, it has been followed or is out of date.
     from: i32,
     to: i32,
+    /// What is scaled, if it is of a custom kind.
+    scale: Option<Scale>,
     /// `status.currentMetrics`.
     metrics: Vec<Value>,
     /// Why some of them, or all, are not known.
@@ -59,8 +66,8 @@ impl Controller for Autoscaler {
         Vec::new()
     }
 
-    fn keys_for_measurement(&self, world: &World) -> Vec<ObjectKey> {
-        world.all::<HorizontalPodAutoscaler>().map(|(key, _)| (**key).clone()).collect()
+    fn keys_for_advice(&self, autoscaler: &ObjectKey) -> Vec<ObjectKey> {
+        vec![autoscaler.clone()]
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
@@ -75,31 +82,18 @@ fn plan(world: &World, key: &ObjectKey, now: Now) -> Option<Plan> {
         return None;
     }
     let (mut plan, before) = (Plan::nothing(), json!(autoscaler.status));
-    let scaled = scaled(world, autoscaler);
+    let scaled = Workload::of(world, autoscaler, advice.scale.as_ref());
     let mut after = advice.status(&before, scaled.is_some(), now);
-    let is_due = |it: &&Object| advice.from != advice.to && it.view.replicas() == Some(advice.from);
-    if let Some(scaled) = scaled.filter(is_due) {
-        let metadata = json!({"uid": scaled.uid(), "resourceVersion": scaled.revision.to_string()});
-        let patch = json!({"metadata": metadata, "spec": {"replicas": advice.to}});
+    if let Some(scaled) = scaled.filter(|it| advice.from != advice.to && it.wants(advice.from)) {
         let message = format!("New size: {}; it was {}", advice.to, advice.from);
         plan.push_told(
-            Step::Patch { key: (*scaled.key).clone(), subresource: None, patch },
+            scaled.scale_to(advice.to),
             object.notice(COMPONENT, Severity::Normal, "SuccessfulRescale", message),
         );
         after["lastScaleTime"] = now.time().into();
     }
     plan.steps.extend(status::write(object, &before, &after));
     Some(plan)
-}
-
-/// The workload that an autoscaler names, if it is there and has replicas.
-fn scaled<'a>(world: &'a World, autoscaler: &HorizontalPodAutoscaler) -> Option<&'a Object> {
-    let named = &autoscaler.spec.scale_target_ref;
-    let group = named.api_version.as_deref().and_then(|it| it.split_once('/'));
-    let kind = kinds::of_kind(group.map_or("", |(group, _)| group), "v1", &named.kind)?;
-    let namespace = autoscaler.metadata.namespace.as_ref()?;
-    let object = world.object(&ObjectKey::new(kind.stored_as().clone(), namespace, &named.name))?;
-    object.view.replicas().map(|_| object)
 }
 
 impl Advice {

@@ -14,10 +14,13 @@
 //! Objects that own each other in a circle would wait for each other for ever. Where all of them wait, nobody has to.
 //!
 //! The world holds every object, so a uid that it does not know is gone: a dependent that is visible was written after its
-//! owner. All resources count, also those that nothing else here knows.
+//! owner. All resources count, also those that nothing else here knows. Only what another API server keeps is not in the world: such
+//! an owner is taken for solid while that server is registered.
 
 use std::collections::BTreeSet;
 
+use podium_types::k8s::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use podium_types::kinds::apiregistration::api_service;
 use podium_types::{Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
@@ -113,6 +116,13 @@ fn owner<'a>(world: &'a World, object: &Object, reference: &OwnerReference) -> O
     reachable.then_some(owner)
 }
 
+/// Whether a reference is to an object of another API server.
+fn is_kept_elsewhere(world: &World, reference: &OwnerReference) -> bool {
+    let Some((group, version)) = reference.api_version.split_once('/') else { return false };
+    let registered = world.get::<APIService>(&api_service::key(group, version));
+    registered.and_then(|it| it.spec.as_ref()).is_some_and(|spec| spec.service.is_some())
+}
+
 fn collect(world: &World, object: &Object) -> Vec<Step> {
     let references = &object.metadata.owners;
     if references.is_empty() {
@@ -123,6 +133,7 @@ fn collect(world: &World, object: &Object) -> Vec<Step> {
         match owner(world, object, reference) {
             Some(owner) if waits(owner) => waiting += 1,
             Some(_) => solid.push(reference.clone()),
+            None if is_kept_elsewhere(world, reference) => solid.push(reference.clone()),
             None => {}
         }
     }

@@ -51,9 +51,9 @@ pub trait Controller: Send + Sync {
         Vec::new()
     }
 
-    /// The keys whose plan may differ because pods have been measured.
-    fn keys_for_measurement(&self, world: &World) -> Vec<ObjectKey> {
-        let _ = world;
+    /// The keys whose plan may differ because the metrics of an autoscaler have been read.
+    fn keys_for_advice(&self, autoscaler: &ObjectKey) -> Vec<ObjectKey> {
+        let _ = autoscaler;
         Vec::new()
     }
 

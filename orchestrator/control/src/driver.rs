@@ -24,7 +24,7 @@
 //! 5. [`Driver::next_wake`] is asked after every step, and [`Input::Woken`] is given then or later.
 //! 6. Beats that have come are handed over before anything else is. A driver that looks at its nodes without having heard what
 //!    they said takes the living for dead.
-//! 7. Each [`Action::Measure`] is answered by one [`Input::Measured`], within seconds.
+//! 7. Each [`Action::Measure`] is answered by one [`Input::Measured`], and each [`Action::Inquire`] by one [`Input::Found`], within seconds.
 //! 8. [`Input::Waiting`] says when a run begins to wait for a server of others, and when that is over.
 //! 9. Each [`Action::Consult`] is answered by one [`Input::Consulted`], within the time-outs of its extenders.
 //!
@@ -46,7 +46,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
 use podium_types::notice::Known;
 use podium_types::{Notice, Now, ObjectKey, Step};
 
@@ -112,6 +114,8 @@ pub enum Input {
     Heard(Beat),
     /// The answer to [`Action::Measure`], without the nodes that gave none.
     Measured(Summaries),
+    /// The answer to [`Action::Inquire`].
+    Found(Box<Findings>),
     /// The time of [`Driver::next_wake`] has come.
     Woken,
 }
@@ -176,6 +180,8 @@ pub enum Action {
     },
     /// Ask these nodes what their pods use.
     Measure(BTreeSet<Arc<str>>),
+    /// Find out what an autoscaler has to know beside that.
+    Inquire(Box<Inquiry>),
     /// Tell the log: an object does not fit its kind, and typed controllers do not see it.
     Unreadable {
         /// The object.
@@ -314,10 +320,14 @@ impl Driver {
                 }
                 return actions;
             }
-            Input::Measured(summaries) => self.measured(&summaries, now),
+            Input::Measured(summaries) => self.measured(summaries, now),
+            Input::Found(findings) => self.found(*findings, now),
             Input::Woken => {}
         }
-        actions.extend(self.meter.begin(&self.world, now).map(Action::Measure));
+        if let Some((nodes, inquiries)) = self.meter.begin(&self.world, now) {
+            actions.push(Action::Measure(nodes));
+            actions.extend(inquiries.into_iter().map(Box::new).map(Action::Inquire));
+        }
         self.look(now.monotonic);
         self.queue.wake(now.monotonic);
         self.start_runs(now, &mut actions);
@@ -348,9 +358,19 @@ impl Driver {
         ask(&self.controllers, &mut self.queue, |it| it.keys_for_judgement(name));
     }
 
-    fn measured(&mut self, summaries: &Summaries, now: Now) {
-        self.world.advice = self.meter.advise(&self.world, summaries, now);
-        ask(&self.controllers, &mut self.queue, |it| it.keys_for_measurement(&self.world));
+    fn measured(&mut self, summaries: Summaries, now: Now) {
+        self.world.advice = self.meter.measured(&self.world, summaries, now);
+        for (key, _) in self.world.all::<HorizontalPodAutoscaler>() {
+            ask(&self.controllers, &mut self.queue, |it| it.keys_for_advice(key));
+        }
+    }
+
+    fn found(&mut self, findings: Findings, now: Now) {
+        let key = findings.inquiry.autoscaler.clone();
+        if let Some((uid, advice)) = self.meter.found(&self.world, findings, now) {
+            self.world.advice.insert(uid, advice);
+            ask(&self.controllers, &mut self.queue, |it| it.keys_for_advice(&key));
+        }
     }
 
     fn observe(

@@ -22,6 +22,7 @@ use podium_types::k8s::api::networking::v1::{IPAddress, ServiceCIDR};
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::k8s::api::rbac::v1::ClusterRole;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use podium_types::k8s::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use podium_types::kind::resources;
 use podium_types::kinds;
 use podium_types::kinds::core::replication_controller::as_replica_set;
@@ -75,6 +76,7 @@ impl ReplicationController {
     reason = "each variant holds the kind of that name; the last ones have words"
 )]
 pub enum View {
+    APIService(Arc<APIService>),
     Namespace(Arc<Namespace>),
     Node(Arc<Node>),
     Pod(Arc<Pod>),
@@ -192,6 +194,7 @@ macro_rules! whole {
 }
 
 typed! {
+    APIService => resources::API_SERVICES,
     Namespace => resources::NAMESPACES,
     Node => resources::NODES,
     Pod => resources::PODS,
@@ -222,6 +225,7 @@ typed! {
 }
 
 whole! {
+    APIService,
     Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
     Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,
     HorizontalPodAutoscaler, FlowSchema, SchedulerProfile,

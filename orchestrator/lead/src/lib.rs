@@ -38,6 +38,7 @@ use podium_api::Pipeline;
 use podium_control::Settings;
 use podium_control::driver::{Driver, Input};
 use podium_store::StoreHandle;
+use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::Summary;
 use podium_types::{Now, ObjectKey};
 
@@ -88,6 +89,11 @@ pub trait Surroundings: Send + Sync {
     /// What a node and its pods use; `None` if it does not say within seconds.
     fn measure(&self, _node: &str) -> BoxFuture<'static, Option<Summary>> {
         futures::future::ready(None).boxed()
+    }
+
+    /// What the server of such metrics says of one in a namespace; within seconds.
+    fn read_metric(&self, _namespace: &str, _question: &Question) -> BoxFuture<'static, Answer> {
+        futures::future::ready(Err("no server of metrics can be reached".to_owned())).boxed()
     }
 
     /// An object does not fit its kind, and controllers do not see it.

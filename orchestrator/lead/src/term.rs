@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use futures::future::{BoxFuture, Fuse, join, pending};
+use futures::future::{BoxFuture, Fuse, join, join_all, pending};
 use futures::stream::{BoxStream, FuturesUnordered, Peekable};
 use futures::{FutureExt, StreamExt, select_biased};
-use podium_api::{Pipeline, Status, User, bootstrap, calls};
+use podium_api::{Pipeline, Status, User, bootstrap, calls, scaling};
 use podium_control::autoscaler::Summaries;
 use podium_control::driver::{Action, Call, CallResult, Driver, Input, RunId};
 use podium_control::{ObjectEvent, World, controllers};
 use podium_store::{Standing, StoreHandle, View, Watch, WatchError, WatchEvent};
+use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
 use podium_types::{ObjectKey, Step};
 
 use crate::bugs::{self, Bug};
@@ -198,6 +199,7 @@ impl<'a> Term<'a> {
             Input::Observed { events, .. } => events.len(),
             Input::Finished { results, .. } => results.len(),
             Input::Measured(summaries) => summaries.len(),
+            Input::Found(findings) => findings.answers.len(),
             Input::Fenced { .. }
             | Input::Waiting { .. }
             | Input::Consulted(_)
@@ -239,6 +241,9 @@ impl<'a> Term<'a> {
             }
             Action::Measure(nodes) => {
                 measure(Arc::clone(self.surroundings), nodes).map(Some).boxed()
+            }
+            Action::Inquire(inquiry) => {
+                inquire(pipeline, Arc::clone(self.surroundings), *inquiry).map(Some).boxed()
             }
             Action::Unreadable { key, reason } => {
                 return self.surroundings.unreadable(&key, &reason);
@@ -364,6 +369,25 @@ async fn measure(surroundings: Arc<dyn Surroundings>, nodes: BTreeSet<Arc<str>>)
         summaries.extend(answer);
     }
     Input::Measured(summaries)
+}
+
+/// Finds out what one autoscaler asks. Its scale is read last, so that it is fresh.
+async fn inquire(
+    pipeline: Pipeline,
+    surroundings: Arc<dyn Surroundings>,
+    inquiry: Inquiry,
+) -> Input {
+    let namespace = &inquiry.autoscaler.namespace;
+    let mut asked = Vec::with_capacity(inquiry.questions.len());
+    for question in &inquiry.questions {
+        asked.push(surroundings.read_metric(namespace, question));
+    }
+    let answers = join_all(asked).await;
+    let scale = match &inquiry.target {
+        Some(named) => Some(scaling::scale_of(&pipeline, namespace, named).await),
+        None => None,
+    };
+    Input::Found(Box::new(Findings { inquiry, scale, answers }))
 }
 
 fn world_of(view: &View) -> World {

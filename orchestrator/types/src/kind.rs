@@ -100,6 +100,9 @@ pub fn definition_name(group: &str, version: &str, name: &str) -> String {
             format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.{version}.{name}")
         }
         "metrics.k8s.io" => format!("io.k8s.metrics.pkg.apis.metrics.{version}.{name}"),
+        "apiregistration.k8s.io" => {
+            format!("io.k8s.kube-aggregator.pkg.apis.apiregistration.{version}.{name}")
+        }
         _ if group == first || group.ends_with(".k8s.io") => {
             format!("io.k8s.api.{first}.{version}.{name}")
         }

@@ -37,7 +37,7 @@ kinds! {
         REPLICA_SETS = replica_set: apps::v1::ReplicaSet;
         STATEFUL_SETS = stateful_set: apps::v1::StatefulSet;
     }
-    autoscaling {
+    autoscaling with inquiry {
         HORIZONTAL_POD_AUTOSCALERS = horizontal_pod_autoscaler: autoscaling::v2::HorizontalPodAutoscaler, autoscaling::v1::HorizontalPodAutoscaler;
     }
     batch {
@@ -104,6 +104,9 @@ kinds! {
         RESOURCE_CLAIMS = resource_claim: resource::v1::ResourceClaim;
         RESOURCE_CLAIM_TEMPLATES = resource_claim_template: resource::v1::ResourceClaimTemplate;
         RESOURCE_SLICES = resource_slice: resource::v1::ResourceSlice;
+    }
+    apiregistration {
+        API_SERVICES = api_service: k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
     }
     metrics with summary {
         NODE_METRICS = node_metrics;

@@ -13,6 +13,9 @@ fn example(resource: &str) -> Value {
     match resource {
         "configmaps" | "namespaces" | "nodes" | "secrets" | "serviceaccounts" | "leases"
         | "endpoints" | "machines" | "people" => json!({}),
+        "apiservices" => {
+            json!({"spec": {"group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1}})
+        }
         "auditlogs" => {
             json!({"spec": {"machineLog": true, "policy": {"rules": [{"level": "None"}]}}})
         }
@@ -138,6 +141,7 @@ fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
 /// What objects may be called.
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
+        "apiservices" => vec!["v1.example.com"],
         "auditlogs" | "clusterupgrades" => vec!["cluster"],
         "customresourcedefinitions" => vec!["lives.example.org"],
         "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
@@ -317,7 +321,7 @@ async fn an_autoscaler_is_the_same_in_both_versions() {
     assert_eq!(spec["behavior"]["scaleDown"]["selectPolicy"], "Min");
     for (path, wrong, field) in [
         (&new, json!({"spec": {"minReplicas": 4}}), "spec.maxReplicas"),
-        (&new, json!({"spec": {"metrics": [{"type": "External"}]}}), "spec.metrics[0].type"),
+        (&new, json!({"spec": {"metrics": [{"type": "External"}]}}), "spec.metrics[0].external"),
         (
             &old,
             json!({"metadata": {"annotations": {"podium.dev/autoscaling-v2": "7"}}}),

@@ -8,11 +8,12 @@ use std::time::Duration;
 use podium_types::k8s::api::autoscaling::v2::{
     HorizontalPodAutoscalerSpec, MetricSpec, MetricTarget,
 };
+use podium_types::kinds::autoscaling::inquiry::Answer;
 use podium_types::{Now, Quantity};
 use serde_json::{Value, json};
 
 use super::pace::Direction;
-use super::{Advice, Summaries};
+use super::{Advice, Summaries, Why, custom};
 use crate::pod::{Lasting, Pod, rest_of};
 
 /// For so long after a pod is ready, its average has its start in it.
@@ -22,6 +23,8 @@ const WARMING: Duration = Duration::from_secs(10);
 pub(super) struct Crew<'a> {
     pub(super) pods: Vec<&'a Pod>,
     pub(super) summaries: &'a Summaries,
+    /// One for each metric that servers of others were asked for, in their order.
+    pub(super) answers: &'a [Answer],
     pub(super) now: Now,
 }
 
@@ -32,30 +35,41 @@ struct Metric<'a> {
     target: &'a MetricTarget,
 }
 
-/// Of some pods together, in thousandths of a processor or in bytes.
+/// Of some pods together, in thousandths of a processor or of a custom metric, or in bytes.
 #[derive(Default)]
-struct Sum {
-    pods: f64,
-    used: f64,
+pub(super) struct Sum {
+    pub(super) pods: f64,
+    pub(super) used: f64,
     /// What they use when the metric is at its target.
-    meant: f64,
+    pub(super) meant: f64,
 }
 
 impl Crew<'_> {
     /// Gives the number, and notes in the advice what it comes from.
     pub(super) fn demand(&self, spec: &HorizontalPodAutoscalerSpec, advice: &mut Advice) -> i32 {
         let mut most = None;
-        for metric in spec.metrics.iter().flatten().filter_map(Metric::of) {
-            let (wanted, current) = match self.sums(&metric) {
-                Ok([measured, others]) => {
+        let mut answers = self.answers.iter();
+        for metric in spec.metrics.iter().flatten() {
+            let (wanted, status) = if let Some(metric) = Metric::of(metric) {
+                let found = self.sums(&metric).map(|[measured, others]| {
                     (replicas(spec, advice.from, &measured, &others), metric.current(&measured))
-                }
-                Err(message) => {
-                    advice.hindrance = Some(("FailedGetResourceMetric", message));
-                    (advice.from, json!({}))
-                }
+                });
+                let found = found.map_err(|why| ("FailedGetResourceMetric", why));
+                let (wanted, current) = advice.or_as_it_is(found);
+                (wanted, metric.status(&current))
+            } else if let Some(metric) = custom::Metric::of(metric)
+                && let Some(answer) = answers.next()
+            {
+                let readings = answer.as_ref().map_err(String::clone);
+                let found =
+                    readings.and_then(|it| metric.demand(spec, (advice.from, &self.pods), it));
+                let (wanted, current) =
+                    advice.or_as_it_is(found.map_err(|why| metric.failure(&why)));
+                (wanted, metric.status(&current))
+            } else {
+                continue;
             };
-            advice.metrics.push(metric.status(&current));
+            advice.metrics.push(status);
             most = most.max(Some(wanted));
         }
         most.unwrap_or(advice.from)
@@ -98,7 +112,22 @@ impl Crew<'_> {
     }
 }
 
-fn replicas(spec: &HorizontalPodAutoscalerSpec, present: i32, measured: &Sum, others: &Sum) -> i32 {
+impl Advice {
+    /// What a metric asks for and is. One that is not known asks for the replicas that there are.
+    fn or_as_it_is(&mut self, found: Result<(i32, Value), Why>) -> (i32, Value) {
+        found.unwrap_or_else(|why| {
+            self.hindrance = Some(why);
+            (self.from, json!({}))
+        })
+    }
+}
+
+pub(super) fn replicas(
+    spec: &HorizontalPodAutoscalerSpec,
+    present: i32,
+    measured: &Sum,
+    others: &Sum,
+) -> i32 {
     let (meant, pods) = (measured.meant + others.meant, measured.pods + others.pods);
     let enough = |used: f64| (used * pods / meant).ceil() as i32;
     let (least, most) = (measured.used, measured.used + others.meant);

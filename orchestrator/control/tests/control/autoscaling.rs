@@ -1,6 +1,8 @@
 use std::time::Duration;
 
-use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kinds::autoscaling::inquiry::{About, Named, Reading};
+use podium_types::{GroupResource, ObjectKey, Step};
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
@@ -116,4 +118,123 @@ fn an_autoscaler_that_cannot_work_says_why() {
     cluster.respec(&key, json!({"scaleTargetRef": {"name": "other"}}));
     under(&mut cluster, 500, 20);
     assert_eq!(reasons(&cluster, &key)[0], "FailedGetScale");
+}
+
+/// The spec of an autoscaler with one metric `jobs` of a type.
+fn by(kind: &str, target: &Value) -> Value {
+    let metric = json!({"name": "jobs", "selector": {"matchLabels": {"queue": "a"}}});
+    let mut source = json!({"metric": metric, "target": target});
+    if kind == "Object" {
+        source["describedObject"] = json!({"apiVersion": "v1", "kind": "Service", "name": "s"});
+    }
+    let behavior = json!({"scaleDown": {"stabilizationWindowSeconds": 0}});
+    json!({"metrics": [{"type": kind, kind.to_lowercase(): source}], "behavior": behavior})
+}
+
+fn each_ten() -> Value {
+    json!({"type": "AverageValue", "averageValue": "10"})
+}
+
+/// The replicas after a round in which the metric has these values, of the objects of these names.
+fn told(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
+    let reading =
+        |(of, value): &(&str, i64)| Reading { of: (*of).into(), value_milli: value * 1000 };
+    let readings: Vec<Reading> = values.iter().map(reading).collect();
+    cluster.tell_metrics(move |_, _| Ok(readings.clone()));
+    under(cluster, 100, 10)
+}
+
+#[test]
+fn an_external_metric_is_shared_among_the_replicas() {
+    let (mut cluster, key) = balanced(by("External", &each_ten()));
+    let question = &cluster.inquiries[0].questions[0];
+    assert_eq!((&*question.metric, &*question.series), ("jobs", "queue=a"));
+    assert_eq!(told(&mut cluster, &[("", 21)]), 2, "within the tolerance");
+    let current = &cluster.status(&key)["currentMetrics"][0]["external"]["current"];
+    assert_eq!(*current, json!({"averageValue": "10500m"}));
+    assert_eq!(told(&mut cluster, &[("", 30), ("", 11)]), 5, "series are added");
+    assert_eq!(told(&mut cluster, &[]), 5, "nothing is not zero");
+    assert_eq!(reasons(&cluster, &key)[0], "FailedGetExternalMetric");
+    assert_eq!(told(&mut cluster, &[("", -5)]), 1);
+    assert_eq!(reasons(&cluster, &key), ["ValidMetricFound", "TooFewReplicas"]);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn the_value_of_an_object_is_a_factor() {
+    let (mut cluster, key) = balanced(by("Object", &json!({"type": "Value", "value": "10"})));
+    let service = Named { group: String::new(), kind: "Service".into(), name: "s".into() };
+    assert_eq!(cluster.inquiries[0].questions[0].about, About::Object(service));
+    assert_eq!([10, 20, 10, 5].map(|value| told(&mut cluster, &[("s", value)])), [2, 4, 4, 2]);
+    let status = cluster.status(&key)["currentMetrics"][0]["object"].take();
+    assert_eq!(status["current"], json!({"value": "5"}));
+    assert_eq!(status["describedObject"]["name"], "s");
+    cluster.tell_metrics(|_, _| Err("it is down".to_owned()));
+    assert_eq!(under(&mut cluster, 100, 30), 2);
+    let condition = cluster.status(&key)["conditions"][1].take();
+    assert_eq!(condition["reason"], "FailedGetObjectMetric");
+    assert_eq!(condition["message"], "unable to get metric jobs: it is down");
+}
+
+#[test]
+fn a_pod_without_a_value_counts_against_a_change() {
+    let (mut cluster, key) = balanced(by("Pods", &each_ten()));
+    assert_eq!(cluster.inquiries[0].questions[0].about, About::Pods("app=web".to_owned()));
+    let pods = cluster.api.typed::<Pod>();
+    let [one, two] = [0, 1].map(|place| pods[place].0.name.as_str());
+    assert_eq!(told(&mut cluster, &[(one, 20), ("stranger", 500)]), 2, "the other may be idle");
+    assert_eq!(told(&mut cluster, &[(one, 1)]), 2, "or busy");
+    assert_eq!(told(&mut cluster, &[(one, 20), (two, 10)]), 3);
+    let current = &cluster.status(&key)["currentMetrics"][0]["pods"]["current"];
+    assert_eq!(*current, json!({"averageValue": "15"}));
+}
+
+#[test]
+fn a_server_of_metrics_that_hangs_holds_up_only_those_who_ask_it() {
+    let (mut cluster, _) = balanced(json!({}));
+    cluster.put(objects::deployment("queue", 1, "image:1"));
+    let mut waiting = autoscaler("queue");
+    waiting["spec"]["scaleTargetRef"]["name"] = json!("queue");
+    cluster.make_with(waiting, by("External", &each_ten()));
+    under(&mut cluster, 1000, 40);
+    let replicas = |cluster: &Cluster, name| {
+        let object = cluster.api.get(&objects::deployment_key("default", name));
+        object.expect("a Deployment")["spec"]["replicas"].take()
+    };
+    assert_eq!([replicas(&cluster, "web"), replicas(&cluster, "queue")], [10, 1]);
+    assert_eq!(cluster.inquiries.len(), 1, "it is not asked again meanwhile");
+    told(&mut cluster, &[("", 30)]);
+    assert_eq!(replicas(&cluster, "queue"), 3);
+}
+
+#[test]
+fn a_custom_resource_is_scaled_by_its_subresource() {
+    let (mut cluster, key) = balanced(json!({}));
+    let target = json!({"apiVersion": "example.org/v1", "kind": "Flock", "name": "f"});
+    cluster.respec(&key, json!({"scaleTargetRef": target}));
+    let why = |cluster: &mut Cluster| {
+        under(cluster, 100, 10);
+        cluster.status(&key)["conditions"][0]["message"].take()
+    };
+    assert_eq!(why(&mut cluster), r#"no matches for kind "Flock" in group "example.org""#);
+
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let scale = json!({"specReplicasPath": ".spec.birds", "statusReplicasPath": ".status.birds", "labelSelectorPath": ".spec.which"});
+    cluster.put(json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "flocks.example.org"},
+        "spec": {
+            "group": "example.org", "scope": "Namespaced", "names": {"plural": "flocks", "kind": "Flock"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}, "subresources": {"scale": scale}}],
+        },
+    }));
+    let resource = GroupResource::new("example.org", "flocks");
+    assert_eq!(why(&mut cluster), r#"flocks.example.org "f" not found"#);
+
+    let spec = json!({"birds": 2, "which": "app=web"});
+    let object = json!({"apiVersion": "example.org/v1", "kind": "Flock", "metadata": {"name": "f", "namespace": "default"}, "spec": spec});
+    cluster.call(Step::Create { resource: resource.clone(), object }).expect("made");
+    under(&mut cluster, 150, 30);
+    let flock = cluster.api.get(&ObjectKey::new(resource, "default", "f")).expect("a Flock");
+    assert_eq!(flock["spec"]["birds"], 3, "{}", cluster.status(&key));
+    assert_eq!(cluster.told("SuccessfulRescale").len(), 1);
 }

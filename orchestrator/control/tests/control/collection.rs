@@ -216,3 +216,24 @@ fn oldest_finished_pods_beyond_the_limit_are_removed() {
         cluster.api.typed::<Pod>().into_iter().map(|(key, _)| key.name).collect();
     assert_eq!(left, ["job3", "job4", "job5"]);
 }
+
+#[test]
+fn what_an_object_of_another_server_owns_is_left_alone() {
+    let mut cluster = cluster(1);
+    cluster.put(json!({
+        "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.example.com"},
+        "spec": {
+            "group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
+            "service": {"namespace": "default", "name": "api"},
+        },
+    }));
+    for group in ["example.com", "example.org"] {
+        let owner =
+            json!({"apiVersion": format!("{group}/v1"), "kind": "Fish", "name": "f", "uid": "1"});
+        cluster.put(config_map(group, &json!([owner])));
+    }
+    cluster.settle();
+    let is_there = |name| cluster.api.get(&key(name)).is_some();
+    assert_eq!(["example.com", "example.org"].map(is_there), [true, false]);
+    assert_at_rest(&cluster);
+}

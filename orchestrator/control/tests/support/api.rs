@@ -7,11 +7,12 @@ use futures::FutureExt as _;
 use futures::executor::block_on;
 use podium_api::pipeline::{Config, ListOptions, ReadOptions};
 use podium_api::seams::Clock as _;
-use podium_api::{Pipeline, Status, User, calls};
+use podium_api::{Pipeline, Status, User, calls, scaling};
 use podium_control::driver::CallResult;
 use podium_control::{ObjectEvent, World};
 use podium_store::{EphemeralStore, Revision, StoreHandle as _, Watch, WatchEvent};
 use podium_types::k8s::Resource;
+use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
 use podium_types::step::Binding;
 use podium_types::{GroupResource, Now, ObjectKey, Step, object};
 use serde::de::DeserializeOwned;
@@ -64,6 +65,11 @@ impl Api {
             Err(status) if status.reason == "NotFound" => None,
             Err(status) => panic!("{key} cannot be read: {}", status.message),
         }
+    }
+
+    /// What the subresource `scale` of an object says.
+    pub fn scale_of(&self, namespace: &str, named: &Named) -> Result<Scale, String> {
+        block_on(scaling::scale_of(&self.pipeline, namespace, named))
     }
 
     /// The uid of an object; empty if there is none.

@@ -13,6 +13,7 @@ use podium_control::health::{Health, Timings};
 use podium_control::plan::Plan;
 use podium_control::scheduler::extenders::{Answer, Question};
 use podium_control::{Change, ObjectEvent, Settings, World, controllers};
+use podium_types::kinds::autoscaling::inquiry::{self, Findings, Inquiry};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
 
@@ -30,6 +31,9 @@ struct Underway {
     results: Vec<CallResult>,
 }
 
+/// What servers of metrics say to a question, in a world.
+type Metrics = dyn Fn(&World, &inquiry::Question) -> inquiry::Answer;
+
 /// The whole cluster.
 pub struct Cluster {
     /// The store and its API.
@@ -41,6 +45,10 @@ pub struct Cluster {
     undelivered: VecDeque<ObjectEvent>,
     promises: Checks,
     nodes: Nodes,
+    /// `None` while they say nothing.
+    metrics: Option<Box<Metrics>>,
+    /// What waits for them.
+    pub inquiries: Vec<Inquiry>,
 }
 
 /// Settings of all controllers, where `leader` leads.
@@ -65,6 +73,8 @@ impl Cluster {
             undelivered: VecDeque::new(),
             promises: Checks::default(),
             nodes: Nodes::default(),
+            metrics: None,
+            inquiries: Vec::new(),
         }
     }
 
@@ -75,6 +85,7 @@ impl Cluster {
         let driver = Driver::new(controllers(&settings(me)), self.api.world().clone());
         self.driver = driver.judging(health, now);
         self.underway.clear();
+        self.inquiries.clear();
         self.undelivered.clear();
         self.nodes.begin_to_beat(timings, now.monotonic);
         self.step(Input::Woken);
@@ -94,6 +105,22 @@ impl Cluster {
     pub fn answer(&mut self, answer: Answer) {
         self.step(Input::Consulted(answer));
         self.settle();
+    }
+
+    /// From now on servers of metrics answer so, also to what has been waiting.
+    pub fn tell_metrics(&mut self, metrics: impl Fn(&World, &inquiry::Question) -> inquiry::Answer + 'static) {
+        self.metrics = Some(Box::new(metrics));
+        std::mem::take(&mut self.inquiries).into_iter().for_each(|inquiry| self.inquire(inquiry));
+    }
+
+    fn inquire(&mut self, inquiry: Inquiry) {
+        let answer = |question| Some(self.metrics.as_ref()?(self.api.world(), question));
+        let Some(answers) = inquiry.questions.iter().map(answer).collect() else {
+            return self.inquiries.push(inquiry);
+        };
+        let namespace = &inquiry.autoscaler.namespace;
+        let scale = inquiry.target.as_ref().map(|named| self.api.scale_of(namespace, named));
+        self.step(Input::Found(Box::new(Findings { inquiry, scale, answers })));
     }
 
     /// What the clocks say.
@@ -259,6 +286,7 @@ impl Cluster {
                     self.step(Input::Measured(self.nodes.measure(self.api.world(), nodes)));
                 }
                 Action::Consult(question) => self.questions.push(question),
+                Action::Inquire(inquiry) => self.inquire(*inquiry),
                 Action::Fence { .. } => panic!("the outcome of every call is known"),
                 Action::Unreadable { key, reason } => panic!("{key} is unreadable: {reason}"),
             }

@@ -100,14 +100,34 @@ impl Rules for Autoscaler {
     }
 }
 
-/// `cpu: 12%/50%`
+/// The field in which a metric has its source; `None` for a type that there is not.
+fn source_field(metric: &Value) -> Option<&'static str> {
+    Some(match text(metric, "type") {
+        "Resource" => "resource",
+        "ContainerResource" => "containerResource",
+        "Pods" => "pods",
+        "Object" => "object",
+        "External" => "external",
+        _ => return None,
+    })
+}
+
+/// `cpu: 12%/50%`, `3/10 (avg)`
 fn target(metric: &Value, status: &Value) -> String {
-    let source = if metric["type"] == "Resource" { "resource" } else { "containerResource" };
+    let source = source_field(metric).unwrap_or_default();
     let (target, current) = (&metric[source]["target"], &status[source]["current"]);
-    let field = if target["type"] == "Utilization" { "averageUtilization" } else { "averageValue" };
+    let field = match text(target, "type") {
+        "Utilization" => "averageUtilization",
+        "Value" => "value",
+        _ => "averageValue",
+    };
     let [current, target] = [current, target].map(|side| match &side[field] {
         Value::Number(percent) => format!("{percent}%"),
         amount => amount.as_str().unwrap_or(UNKNOWN).to_owned(),
     });
-    format!("{}: {current}/{target}", text(&metric[source], "name"))
+    match (source, field) {
+        ("object" | "external", "averageValue") => format!("{current}/{target} (avg)"),
+        ("object" | "external" | "pods", _) => format!("{current}/{target}"),
+        _ => format!("{}: {current}/{target}", text(&metric[source], "name")),
+    }
 }

@@ -2,8 +2,10 @@
 
 use serde_json::Value;
 
+use super::source_field;
 use super::v1::REST;
 use crate::object::annotation;
+use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, items, text};
 use crate::{names, quantity};
 
@@ -34,17 +36,9 @@ pub(super) fn autoscaler(report: &mut Report, object: &Value) {
 }
 
 fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
-    let field = match text(metric, "type") {
-        "Resource" => "resource",
-        "ContainerResource" => "containerResource",
-        "Pods" | "Object" | "External" => return report.not_yet(&path.child("type")),
-        _ => {
-            return report.not_supported(
-                &path.child("type"),
-                &metric["type"],
-                &["ContainerResource", "Resource"],
-            );
-        }
+    let Some(field) = source_field(metric) else {
+        let known = ["ContainerResource", "External", "Object", "Pods", "Resource"];
+        return report.not_supported(&path.child("type"), &metric["type"], &known);
     };
     let Some(source) = metric.get(field) else { return report.required(&path.child(field), "") };
     report.exactly_one(
@@ -53,6 +47,9 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
         &["resource", "containerResource", "pods", "object", "external"],
     );
     let path = path.child(field);
+    if matches!(field, "pods" | "object" | "external") {
+        return of_others(report, &path, field, source);
+    }
     report.one_of(&path.child("name"), &text(source, "name").into(), &["cpu", "memory"]);
     if field == "containerResource" {
         report.name(&path.child("container"), &source["container"], names::dns_label);
@@ -65,12 +62,34 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
     );
     report.exactly_one(&path, target, &["averageUtilization", "averageValue"]);
     report.positive(&path.child("averageUtilization"), &target["averageUtilization"]);
-    if quantity::of(&target["averageValue"]).is_some_and(|it| it.is_zero() || it.is_negative()) {
-        report.invalid(
-            &path.child("averageValue"),
-            target["averageValue"].clone(),
-            "must be positive",
-        );
+    amount(report, &path, target, "averageValue");
+}
+
+/// A metric that another server is asked for. Its names become parts of a path.
+fn of_others(report: &mut Report, path: &Path<'_>, field: &str, source: &Value) {
+    let (within, metric) = (path.child("metric"), &source["metric"]);
+    report.name(&within.child("name"), &metric["name"], names::path_segment);
+    label_selector(report, &within.child("selector"), &metric["selector"]);
+    if field == "object" {
+        for part in ["kind", "name"] {
+            let name = &source["describedObject"][part];
+            report.name(&path.child("describedObject").child(part), name, names::path_segment);
+        }
+    }
+    let (path, target) = (path.child("target"), &source["target"]);
+    let known: &[&str] =
+        if field == "pods" { &["AverageValue"] } else { &["AverageValue", "Value"] };
+    report.one_of(&path.child("type"), &text(target, "type").into(), known);
+    let wanted = if target["type"] == "Value" { "value" } else { "averageValue" };
+    if target[wanted].is_null() {
+        report.required(&path.child(wanted), &format!("must specify a positive target {wanted}"));
+    }
+    amount(report, &path, target, wanted);
+}
+
+fn amount(report: &mut Report, path: &Path<'_>, target: &Value, field: &str) {
+    if quantity::of(&target[field]).is_some_and(|it| it.is_zero() || it.is_negative()) {
+        report.invalid(&path.child(field), target[field].clone(), "must be positive");
     }
 }
 

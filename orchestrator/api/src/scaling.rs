@@ -1,0 +1,56 @@
+//! Objects as autoscalers name them, by their kind: which resource that is, and what their subresource `scale` says.
+
+use std::sync::Arc;
+
+use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
+use podium_types::{Resource, object};
+
+use crate::auth::User;
+use crate::pipeline::{Pipeline, ReadOptions, Target};
+use crate::status::Status;
+
+/// Who asks for autoscalers.
+pub(crate) fn user() -> User {
+    User::system("controller:horizontal-pod-autoscaler")
+}
+
+/// The resource of the kind that is named.
+pub(crate) fn resource_of(pipeline: &Pipeline, named: &Named) -> Result<Arc<Resource>, String> {
+    let (resources, Named { group, kind, .. }) = (pipeline.resources(), named);
+    let mut all = resources.all().filter(|it| it.kind.group == *group && it.kind.name == *kind);
+    all.next().cloned().ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
+}
+
+/// The scale of an object of a namespace.
+///
+/// # Errors
+/// A sentence for the autoscaler's condition.
+pub async fn scale_of(
+    pipeline: &Pipeline,
+    namespace: &str,
+    named: &Named,
+) -> Result<Scale, String> {
+    let resource = resource_of(pipeline, named)?;
+    // An autoscaler is of one namespace, and so are the rights of who has made it.
+    if !resource.namespaced() || resource.subresource("scale").is_none() {
+        return Err(format!("{} is not namespaced, or has no subresource scale", resource.names));
+    }
+    let stored_as = resource.stored_as().clone();
+    let target = Target { name: &named.name, ..Target::collection(resource, namespace) };
+    let (user, options) = (user(), ReadOptions::default());
+    let read = async {
+        // In this order: as long as the object has the generation that was read, the scale is true.
+        let whole = pipeline.get(&user, &target, &options).await?.value();
+        let scale = pipeline.get(&user, &target.clone().part("scale")?, &options).await?.value();
+        Ok::<_, Status>((whole, scale))
+    };
+    let (whole, scale) = read.await.map_err(|status| status.message)?;
+    let replicas = object::i64_at(&scale, &["spec", "replicas"]).unwrap_or_default();
+    Ok(Scale {
+        key: object::key_of(stored_as, &whole),
+        uid: object::uid(&whole).to_owned(),
+        generation: object::i64_at(&whole, &["metadata", "generation"]),
+        replicas: i32::try_from(replicas.max(0)).unwrap_or(i32::MAX),
+        selector: object::str_at(&scale, &["status", "selector"]).unwrap_or_default().to_owned(),
+    })
+}

@@ -1,0 +1,213 @@
+//! APIService: who serves a version of a group. One that names a Service has its requests passed on there; one that names none is
+//! local, and only says so.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::defaults::absent;
+use crate::object::{self, at, bool_at, list_at, map_of};
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::schema::{Mark, by};
+use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, text};
+use crate::{GroupResource, ObjectKey, kinds, names};
+
+/// `apiservices.apiregistration.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("apiregistration.k8s.io", "apiservices");
+
+/// The condition that says whether requests are answered.
+pub const AVAILABLE: &str = "Available";
+/// Its reason and its message where no Service is named.
+pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
+/// The one built-in group that another server may take over: elsewhere it is an add-on, and their manifests register it.
+pub const REPLACEABLE: &str = "metrics.k8s.io";
+
+const MERGE: &[Mark] = &[("APIServiceStatus", "conditions", by("type"))];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    let mut definition = Definition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        merge_marks: MERGE,
+        ..Definition::new(RESOURCE, "APIService", ApiService)
+    };
+    definition.names.categories = vec!["api-extensions".into()];
+    definition
+}
+
+/// Where the object is that says who serves a version of a group.
+#[must_use]
+pub fn key(group: &str, version: &str) -> ObjectKey {
+    ObjectKey::new(RESOURCE, "", format!("{version}.{group}"))
+}
+
+/// Whether this program serves a version of a group, whatever is registered: its own parts rely on what it does there.
+#[must_use]
+pub fn is_reserved(group: &str, version: &str) -> bool {
+    let mut served = kinds::served().iter();
+    group != REPLACEABLE && served.any(|it| it.kind.group == group && it.kind.version == version)
+}
+
+/// The condition [`AVAILABLE`] of an object.
+#[must_use]
+pub fn availability(object: &Value) -> Option<&Value> {
+    list_at(object, &["status", "conditions"]).iter().find(|it| it["type"] == AVAILABLE)
+}
+
+struct ApiService;
+
+impl Rules for ApiService {
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(Value::Object(service)) = object.pointer_mut("/spec/service") {
+            absent(service, "port", 443);
+        }
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        let mut status = json!({});
+        if at(object, &["spec", "service"]).is_null() {
+            status["conditions"] = json!([{
+                "type": AVAILABLE, "status": "True", "reason": LOCAL.0, "message": LOCAL.1,
+                "lastTransitionTime": at(object, &["metadata", "creationTimestamp"]),
+            }]);
+        }
+        map_of(object).insert("status".to_owned(), status);
+    }
+
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        names::path_segment(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let (group, version) = (text(spec, "group"), text(spec, "version"));
+        let (name, wanted) = (object::name(object), key(group, version).name);
+        if name != wanted {
+            let why = format!("must be spec.version+\".\"+spec.group: {wanted:?}");
+            report.invalid(&Path::Root.child("metadata").child("name"), name, &why);
+        }
+        if !group.is_empty() {
+            report.reasons(&path.child("group"), group, names::dns_subdomain(group));
+        } else if version != "v1" {
+            report.required(&path.child("group"), "only v1 may have an empty group");
+        }
+        report.reasons(&path.child("version"), version, names::dns_1035_label(version));
+        for (field, most) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
+            let priority = spec[field].as_i64().unwrap_or_default();
+            if !(1..=most).contains(&priority) {
+                let why = format!("must be positive and less than {most}");
+                report.invalid(&path.child(field), priority, &why);
+            }
+        }
+        server(report, &path, spec);
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let path = Path::Root.child("status");
+        let path = path.child("conditions");
+        for (index, condition) in list_at(object, &["status", "conditions"]).iter().enumerate() {
+            let status = text(condition, "status").into();
+            let known = ["True", "False", "Unknown"];
+            report.one_of(&path.index(index).child("status"), &status, &known);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Service", "Where its requests go."),
+            string("Available", "Whether they are answered there."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let service = match at(object, &["spec", "service"]) {
+            Value::Null => "Local".to_owned(),
+            service => format!("{}/{}", text(service, "namespace"), text(service, "name")),
+        };
+        let available =
+            match availability(object).map(|it| (text(it, "status"), text(it, "reason"))) {
+                None => "Unknown".to_owned(),
+                Some((status @ "True", _) | (status, "")) => status.to_owned(),
+                Some((status, reason)) => format!("{status} ({reason})"),
+            };
+        vec![name(object), service.into(), available.into(), since_creation(object, now)]
+    }
+}
+
+/// Who is asked, and how they are known.
+fn server(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let has_bundle = !text(spec, "caBundle").is_empty();
+    let trusts_anybody = bool_at(spec, &["insecureSkipTLSVerify"]);
+    let (service, skip) = (&spec["service"], path.child("insecureSkipTLSVerify"));
+    if service.is_null() {
+        if has_bundle {
+            report.forbidden(&path.child("caBundle"), "local APIs may not have a caBundle");
+        }
+        if trusts_anybody {
+            report.invalid(&skip, true, "local APIs may not have insecureSkipTLSVerify");
+        }
+        return;
+    }
+    if has_bundle && trusts_anybody {
+        report.invalid(&skip, true, "may not be true if caBundle is present");
+    }
+    let path = path.child("service");
+    if is_reserved(text(spec, "group"), text(spec, "version")) {
+        report.forbidden(&path, "this version of this group is served by Podium itself");
+    }
+    for field in ["namespace", "name"] {
+        report.name(&path.child(field), &service[field], names::dns_label);
+    }
+    let port = service["port"].as_i64().unwrap_or_default();
+    for reason in names::port_number(port) {
+        report.invalid(&path.child("port"), port, &format!("port is not valid: {reason}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(name: &str, change: &Value) -> Vec<String> {
+        let (version, group) = name.split_once('.').expect("a dot");
+        let mut object = json!({"metadata": {"name": name}, "spec": {
+            "group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 1,
+            "service": {"namespace": "a", "name": "b"},
+        }});
+        map_of(&mut object["spec"]).extend(change.as_object().cloned().unwrap_or_default());
+        ApiService.set_defaults(&mut object);
+        let causes = crate::validation::create(&definition(), &object);
+        causes.into_iter().map(|cause| cause.field).collect()
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_registration_is_named() {
+        let local = json!({"service": null, "caBundle": "AA=="});
+        let both = json!({"insecureSkipTLSVerify": true, "caBundle": "AA=="});
+        let port = json!({"service": {"namespace": "a", "name": "b", "port": 0}});
+        for (change, field) in [
+            (json!({"version": "v2"}), "metadata.name"),
+            (json!({"groupPriorityMinimum": 20_001}), "spec.groupPriorityMinimum"),
+            (json!({"versionPriority": 0}), "spec.versionPriority"),
+            (json!({"service": {"name": "b"}}), "spec.service.namespace"),
+            (port, "spec.service.port"),
+            (local, "spec.caBundle"),
+            (both, "spec.insecureSkipTLSVerify"),
+        ] {
+            assert_eq!(refused("v1.example.com", &change), [field]);
+        }
+    }
+
+    #[test]
+    fn of_the_built_in_groups_only_metrics_can_be_taken_over() {
+        for name in ["v1.", "v1.apps", "v1.apiregistration.k8s.io"] {
+            assert_eq!(refused(name, &Value::Null), ["spec.service"], "{name}");
+            assert!(refused(name, &json!({"service": null})).is_empty(), "{name}");
+        }
+        for name in ["v1beta1.metrics.k8s.io", "v9.apps", "v1.example.com"] {
+            assert!(refused(name, &Value::Null).is_empty(), "{name}");
+        }
+    }
+}
