@@ -4,6 +4,7 @@
 //!   listen ── TLS, guest ► Server::handle ── route ──┬─► resource ── may they? ── body ──► Pipeline
 //!                                                    ├─► discovery, openapi, health
 //!                                                    ├─► logs, exec, port-forward, proxy ──► PodStreams
+//!                                                    ├─► a group of an APIService ──► aggregation ──► its server
 //!                                                    ├─► a person's certificate ──► Certifier
 //!                                                    └─► a machine's log, report, image; metrics ──► MachineStreams
 //! ```
@@ -13,6 +14,7 @@
 //! Between route and answer, requests take `turns`.
 
 mod activity;
+mod aggregation;
 mod aside;
 mod audited;
 mod body;
@@ -80,6 +82,7 @@ use query::Query;
 use route::Route;
 use turns::Turns;
 
+pub use aggregation::{Aggregator, FRONT_PROXY, FrontProxy};
 pub use health::{GIT_VERSION, version};
 pub use limits::{Allowance, Limits, Seating};
 pub use listen::{ServeError, TlsParts, serve, tls_config};
@@ -98,6 +101,7 @@ pub struct Server {
     recovery: OnceLock<Arc<dyn Recovery>>,
     machines: OnceLock<Arc<dyn MachineStreams>>,
     certifier: OnceLock<Arc<dyn Certifier>>,
+    aggregator: OnceLock<Arc<Aggregator>>,
     clients: Clients,
     turns: Turns,
     /// Turns true when streams are to end.
@@ -168,6 +172,7 @@ impl Server {
             recovery: OnceLock::new(),
             machines: OnceLock::new(),
             certifier: OnceLock::new(),
+            aggregator: OnceLock::new(),
             clients,
             turns: Turns::new(limits.seating),
             closing,
@@ -195,6 +200,12 @@ impl Server {
     pub fn certify_by(&self, certifier: Arc<dyn Certifier>) {
         // A second word would be no other.
         let _ = self.certifier.set(certifier);
+    }
+
+    /// Passes requests on to the servers of APIServices from now on. Said once.
+    pub fn aggregate_by(&self, aggregator: Arc<Aggregator>) {
+        // A second word would be no other.
+        let _ = self.aggregator.set(aggregator);
     }
 
     /// The memory that requests of strangers have taken, all together.
@@ -256,6 +267,12 @@ impl Server {
     ) -> Reply {
         let memory = context.memory;
         let answer = match route {
+            _ if let Some(aggregator) = self.aggregator.get()
+                && let Some(server) = aggregator.server_of(context.path) =>
+            {
+                let request = Request::from_parts(parts.clone(), incoming);
+                self.handle_remote(context, (aggregator, &server), request).await
+            }
             Route::Resource(path) if path.streams() => {
                 let request = Request::from_parts(parts.clone(), incoming);
                 self.handle_stream(context, path, request).await
@@ -299,9 +316,10 @@ impl Server {
             let route = Route::parse(&resources, path);
             (resources, route)
         };
+        let is_of_another = || self.aggregator.get().is_some_and(|it| it.server_of(path).is_some());
         match by_now() {
             (_, Route::Nowhere | Route::NoResource)
-                if path.starts_with("/apis/") && !user.is_anonymous() =>
+                if path.starts_with("/apis/") && !user.is_anonymous() && !is_of_another() =>
             {
                 // Without an answer, what is known has to do.
                 let _ = self.pipeline.view_or_last().await;
@@ -324,12 +342,13 @@ impl Server {
         if verb != "get" && !matches!(route, Route::Nowhere | Route::NoResource) {
             return Err(Status::method_not_allowed_on_path());
         }
+        let remote = || self.aggregator.get().map(|it| it.remote()).unwrap_or_default();
         match route {
             Route::Root => Ok(discovery::root(context.resources)),
             Route::Api | Route::Apis | Route::Group(_) | Route::GroupVersion(..) => {
-                discovery::answer(route, context)
+                discovery::answer(route, context, &remote())
             }
-            Route::OpenApi => Ok(openapi::index(context.resources)),
+            Route::OpenApi => Ok(openapi::index(context.resources, &remote())),
             Route::OlderOpenApi => openapi::older::document(context),
             Route::OpenApiDocument { group, version } => openapi::document(group, version, context),
             Route::Issuer => Ok(openid::configuration(&self.pipeline)),

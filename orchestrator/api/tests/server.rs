@@ -22,6 +22,9 @@ mod cel;
 #[path = "support/client.rs"]
 #[allow(unreachable_pub, reason = "shared with others")]
 mod client;
+#[path = "support/extension.rs"]
+#[allow(unreachable_pub, reason = "as its neighbours are")]
+mod extension;
 #[path = "support/pki.rs"]
 #[allow(dead_code, unreachable_pub, reason = "shared with others")]
 mod pki;
@@ -36,6 +39,8 @@ const TABLE: (&str, &str) =
 
 #[path = "server/access.rs"]
 mod access;
+#[path = "server/aggregation.rs"]
+mod aggregation;
 #[path = "server/apply.rs"]
 mod apply;
 #[path = "server/audit.rs"]

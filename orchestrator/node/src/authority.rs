@@ -6,6 +6,7 @@
 //! not make certificates that others refuse.
 
 mod client;
+pub(crate) mod front_proxy;
 mod node;
 mod person;
 pub(crate) mod renewal;
@@ -36,8 +37,15 @@ pub(crate) use server::{ServerNames, Shown};
 
 use server::Issued;
 
-/// Outside of `/registry/`: no object of the API is there.
-const KEY: &str = "/podium/authority";
+/// What an authority is for.
+#[derive(Clone, Copy)]
+struct Purpose {
+    /// Where it is kept: outside of `/registry/`, where no object of the API is.
+    key: &'static str,
+    name: &'static str,
+}
+
+const CLUSTER: Purpose = Purpose { key: "/podium/authority", name: "podium-cluster" };
 /// Until the store has a leader.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -57,11 +65,15 @@ struct Kept {
 impl Authority {
     /// The cluster's authority, which the first voter to ask makes. Waits for a leader if this replica does not have it.
     pub(crate) async fn obtain(store: &dyn StoreHandle) -> anyhow::Result<Self> {
+        Self::obtain_for(CLUSTER, store).await
+    }
+
+    async fn obtain_for(purpose: Purpose, store: &dyn StoreHandle) -> anyhow::Result<Self> {
         loop {
-            if let Some(authority) = Self::of(&store.local())? {
+            if let Some(authority) = Self::of(purpose, &store.local())? {
                 return Ok(authority);
             }
-            match Self::ensure(store).await {
+            match Self::ensure(purpose, store).await {
                 Ok(authority) => return authority,
                 Err(StoreError::Stopped { reason }) => bail!("the store has stopped: {reason}"),
                 Err(error) => tracing::debug!(%error, "the cluster's authority is not known yet"),
@@ -70,8 +82,8 @@ impl Authority {
         }
     }
 
-    fn of(view: &View) -> anyhow::Result<Option<Self>> {
-        view.get(KEY).map(|record| Self::read(&record.value)).transpose()
+    fn of(purpose: Purpose, view: &View) -> anyhow::Result<Option<Self>> {
+        view.get(purpose.key).map(|record| Self::read(&record.value)).transpose()
     }
 
     fn read(bytes: &[u8]) -> anyhow::Result<Self> {
@@ -81,13 +93,17 @@ impl Authority {
     }
 
     /// There is one for ever: whoever comes second takes the first's.
-    async fn ensure(store: &dyn StoreHandle) -> Result<anyhow::Result<Self>, StoreError> {
-        match Self::of(&store.read().await?) {
+    async fn ensure(
+        purpose: Purpose,
+        store: &dyn StoreHandle,
+    ) -> Result<anyhow::Result<Self>, StoreError> {
+        match Self::of(purpose, &store.read().await?) {
             Ok(None) => {}
             Ok(Some(authority)) => return Ok(Ok(authority)),
             Err(error) => return Ok(Err(error)),
         }
-        let made = Self::make().and_then(|made| Ok((serde_json::to_vec(&made.kept())?, made)));
+        let made =
+            Self::make(purpose).and_then(|made| Ok((serde_json::to_vec(&made.kept())?, made)));
         let (bytes, made) = match made {
             Ok(made) => made,
             Err(error) => return Ok(Err(error)),
@@ -98,8 +114,8 @@ impl Authority {
         }
         let transaction = Transaction {
             id: TransactionId(u128::from_le_bytes(id)),
-            guards: vec![Guard::Absent(KEY.into())],
-            operations: vec![Operation::Put { key: KEY.into(), value: bytes.into() }],
+            guards: vec![Guard::Absent(purpose.key.into())],
+            operations: vec![Operation::Put { key: purpose.key.into(), value: bytes.into() }],
         };
         match store.submit(transaction).await? {
             Outcome::Committed { .. } => Ok(Ok(made)),
@@ -108,12 +124,12 @@ impl Authority {
         }
     }
 
-    fn make() -> anyhow::Result<Self> {
+    fn make(purpose: Purpose) -> anyhow::Result<Self> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::new(Vec::new())?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        parameters.distinguished_name.push(DnType::CommonName, "podium-cluster");
+        parameters.distinguished_name.push(DnType::CommonName, purpose.name);
         (parameters.not_before, parameters.not_after) = (beginning()?, never()?);
         let certificate_pem = parameters.self_signed(&key)?.pem();
         Ok(Self { key, certificate_pem })
@@ -140,12 +156,17 @@ impl Authority {
 
     /// A certificate for a node's API, by which the node is also a client of others.
     pub(crate) fn issue(&self, names: &ServerNames) -> anyhow::Result<Issued> {
-        let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::new(names.dns()?)?;
         parameters.subject_alt_names.extend(names.addresses().into_iter().map(SanType::IpAddress));
         parameters.distinguished_name = subject(&names.node);
         parameters.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        self.certify(parameters)
+    }
+
+    /// A new key for this process, and a certificate for it.
+    fn certify(&self, mut parameters: CertificateParams) -> anyhow::Result<Issued> {
+        let key = KeyPair::generate()?;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let now = OffsetDateTime::now_utc();
         (parameters.not_before, parameters.not_after) = (beginning()?, now + server::LIFE);

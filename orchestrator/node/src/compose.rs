@@ -379,7 +379,8 @@ impl Parts {
                 most: self.config.cluster.voters.map(|most| most as usize),
             }),
         };
-        let here = Arc::new(Here { servers: self.servers(), board, machines });
+        let aggregator = Arc::clone(&voter.aggregator);
+        let here = Arc::new(Here { servers: self.servers(), board, machines, aggregator });
         tokio::spawn(podium_lead::run(leading, here));
         tokio::spawn(manifests::run(manifests::Maker {
             manifests: self.config.cluster.manifests.clone(),
@@ -580,6 +581,7 @@ impl Parts {
         }));
         server.ask_machines_by(self.machines(machine));
         server.audit_into(AUDIT_FOLDER.into());
+        voter.aggregate(&server);
         server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener = TcpListener::bind(address)

@@ -7,10 +7,12 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
 use futures::stream::{self, BoxStream, StreamExt as _};
+use podium_api::http::Aggregator;
 use podium_api::machines::MachineStreams;
 use podium_control::driver::{Driver, Input};
 use podium_control::health::Health;
 use podium_lead::Surroundings;
+use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{Now, ObjectKey};
 use tokio::sync::broadcast::error::RecvError;
@@ -26,6 +28,8 @@ pub(crate) struct Here {
     pub(crate) board: Arc<Board>,
     /// Who is asked what pods use.
     pub(crate) machines: Arc<dyn MachineStreams>,
+    /// Who is asked for other metrics.
+    pub(crate) aggregator: Arc<Aggregator>,
 }
 
 impl Surroundings for Here {
@@ -73,6 +77,14 @@ impl Surroundings for Here {
         // In a task of its own: handshakes and answers are not to keep the leader from its beats.
         let ask = async move { machines.usage(&node, Depth::Load).await.ok() };
         async move { tokio::spawn(ask).await.ok()? }.boxed()
+    }
+
+    fn read_metric(&self, namespace: &str, question: &Question) -> BoxFuture<'static, Answer> {
+        let aggregator = Arc::clone(&self.aggregator);
+        let (namespace, question) = (namespace.to_owned(), question.clone());
+        // In a task of its own, likewise.
+        let ask = async move { aggregator.read_metric(&namespace, &question).await };
+        async move { tokio::spawn(ask).await.map_err(|error| error.to_string())? }.boxed()
     }
 
     fn unreadable(&self, key: &ObjectKey, reason: &str) {

@@ -8,6 +8,7 @@ use podium_types::resource::{Action, Subresource, Verb};
 use serde_json::{Value, json};
 
 use super::Context;
+use super::aggregation::Remote;
 use super::negotiate::{self, Accepted, Encoding, accepted, encoding_of};
 use super::reply::{self, Reply};
 use super::route::Route;
@@ -38,25 +39,34 @@ pub(super) fn root(resources: &Resources) -> Reply {
     reply::json(&json!({"paths": paths}))
 }
 
-pub(super) fn answer(route: &Route, context: &Context<'_>) -> Result<Reply, Status> {
+pub(super) fn answer(
+    route: &Route,
+    context: &Context<'_>,
+    remote: &Remote,
+) -> Result<Reply, Status> {
     let (headers, resources) = (context.headers, context.resources);
     let form = Form::of(headers, matches!(route, Route::Api | Route::Apis))?;
     let value = match route {
         Route::Api if form == Form::Aggregated => group_list(resources, str::is_empty),
-        Route::Apis if form == Form::Aggregated => group_list(resources, |group| !group.is_empty()),
+        Route::Apis if form == Form::Aggregated => {
+            remote.among_resources(group_list(resources, |group| !group.is_empty()))
+        }
         Route::Api => {
             json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})
         }
         Route::Apis => {
             let groups = groups(resources).into_iter().filter(|group| !group.is_empty());
-            let groups: Vec<Value> = groups.map(|group| api_group(resources, group)).collect();
+            let groups =
+                remote.among_groups(groups.map(|group| api_group(resources, group)).collect());
             json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
         }
         Route::Group(name) => {
-            if name.is_empty() || !groups(resources).contains(&name.as_str()) {
+            let is_own = !name.is_empty() && groups(resources).contains(&name.as_str());
+            let own = is_own.then(|| api_group(resources, name)).into_iter().collect();
+            let mut all = remote.among_groups(own).into_iter();
+            let Some(mut group) = all.find(|group| group["name"] == *name) else {
                 return Ok(reply::nowhere());
-            }
-            let mut group = api_group(resources, name);
+            };
             group["kind"] = json!("APIGroup");
             group["apiVersion"] = json!("v1");
             group

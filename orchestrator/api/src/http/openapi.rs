@@ -16,18 +16,24 @@ use podium_types::resource::Verb;
 use serde_json::{Map, Value, json};
 
 use super::Context;
+use super::aggregation::Remote;
 use super::health::GIT_VERSION;
 use super::reply::{self, Reply};
 use crate::registry::{Document, Resources};
 use crate::status::Status;
 
 /// Where the documents are.
-pub(super) fn index(resources: &Resources) -> Reply {
+pub(super) fn index(resources: &Resources, remote: &Remote) -> Reply {
     let mut paths = Map::new();
     for Document { group, version, hash } in documents(resources) {
         let path = path_of(group, version);
         let url = format!("/openapi/v3/{path}?hash={hash}");
         paths.insert(path, json!({"serverRelativeURL": url}));
+    }
+    for (path, has_document) in remote.documents() {
+        paths.remove(&path);
+        let url = json!({"serverRelativeURL": format!("/openapi/v3/{path}")});
+        paths.extend(has_document.then_some((path, url)));
     }
     reply::json(&json!({"paths": paths}))
 }

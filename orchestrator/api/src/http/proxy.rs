@@ -10,7 +10,7 @@
 //! its object, which others may write. Of a pod in its node's network that is the node's address, never its loopback.
 
 pub(crate) mod endpoints;
-mod exchange;
+pub(super) mod exchange;
 mod links;
 mod node;
 pub(super) mod page;

@@ -55,6 +55,11 @@ impl Pki {
         self.authority.der().clone()
     }
 
+    /// The same in PEM.
+    pub fn authority_pem(&self) -> String {
+        self.authority.pem()
+    }
+
     /// What a machine config would pin.
     pub fn admin_key(&self) -> AdminKey {
         AdminKey(self.admin.subject_public_key_info())

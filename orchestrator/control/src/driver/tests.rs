@@ -60,6 +60,7 @@ fn runs(actions: &[Action]) -> Vec<RunId> {
         Action::Report(_)
         | Action::Consult(_)
         | Action::Measure(_)
+        | Action::Inquire(_)
         | Action::Fence { .. }
         | Action::Unreadable { .. } => None,
     };
@@ -106,6 +107,7 @@ fn family_is_planned_one_key_at_a_time_in_the_order_asked() {
         Action::Report(_)
         | Action::Consult(_)
         | Action::Measure(_)
+        | Action::Inquire(_)
         | Action::Fence { .. }
         | Action::Unreadable { .. } => None,
     });

@@ -219,7 +219,7 @@ fn a_custom_resource_is_scaled_by_its_subresource() {
     assert_eq!(why(&mut cluster), r#"no matches for kind "Flock" in group "example.org""#);
 
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-    let scale = json!({"specReplicasPath": ".spec.birds", "statusReplicasPath": ".status.birds", "labelSelectorPath": ".spec.which"});
+    let scale = json!({"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas", "labelSelectorPath": ".spec.which"});
     cluster.put(json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "flocks.example.org"},
         "spec": {
@@ -230,11 +230,11 @@ fn a_custom_resource_is_scaled_by_its_subresource() {
     let resource = GroupResource::new("example.org", "flocks");
     assert_eq!(why(&mut cluster), r#"flocks.example.org "f" not found"#);
 
-    let spec = json!({"birds": 2, "which": "app=web"});
+    let spec = json!({"replicas": 2, "which": "app=web", "selector": {"app": "web"}});
     let object = json!({"apiVersion": "example.org/v1", "kind": "Flock", "metadata": {"name": "f", "namespace": "default"}, "spec": spec});
     cluster.call(Step::Create { resource: resource.clone(), object }).expect("made");
     under(&mut cluster, 150, 30);
     let flock = cluster.api.get(&ObjectKey::new(resource, "default", "f")).expect("a Flock");
-    assert_eq!(flock["spec"]["birds"], 3, "{}", cluster.status(&key));
+    assert_eq!(flock["spec"]["replicas"], 3, "{}", cluster.status(&key));
     assert_eq!(cluster.told("SuccessfulRescale").len(), 1);
 }

@@ -108,7 +108,10 @@ impl Cluster {
     }
 
     /// From now on servers of metrics answer so, also to what has been waiting.
-    pub fn tell_metrics(&mut self, metrics: impl Fn(&World, &inquiry::Question) -> inquiry::Answer + 'static) {
+    pub fn tell_metrics(
+        &mut self,
+        metrics: impl Fn(&World, &inquiry::Question) -> inquiry::Answer + 'static,
+    ) {
         self.metrics = Some(Box::new(metrics));
         std::mem::take(&mut self.inquiries).into_iter().for_each(|inquiry| self.inquire(inquiry));
     }

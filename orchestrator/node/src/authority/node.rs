@@ -121,8 +121,10 @@ mod tests {
 
     #[test]
     fn a_node_gets_no_more_than_to_be_itself() {
-        let (authority, key) =
-            (Authority::make().expect("made"), KeyPair::generate().expect("a key"));
+        let (authority, key) = (
+            Authority::make(crate::authority::CLUSTER).expect("made"),
+            KeyPair::generate().expect("a key"),
+        );
         let pem = authority.certify("n4", &[4], &greedy(&key)).expect("certified");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
@@ -144,8 +146,10 @@ mod tests {
 
     #[test]
     fn a_request_proves_its_key() {
-        let (authority, key) =
-            (Authority::make().expect("made"), KeyPair::generate().expect("a key"));
+        let (authority, key) = (
+            Authority::make(crate::authority::CLUSTER).expect("made"),
+            KeyPair::generate().expect("a key"),
+        );
         let mut forged = greedy(&key);
         let last = forged.len() - 1;
         forged[last] ^= 1;

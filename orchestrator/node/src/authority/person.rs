@@ -44,8 +44,10 @@ mod tests {
 
     #[test]
     fn a_person_is_known_by_the_record_that_the_certificate_names() {
-        let (authority, key) =
-            (Authority::make().expect("made"), KeyPair::generate().expect("a key"));
+        let (authority, key) = (
+            Authority::make(crate::authority::CLUSTER).expect("made"),
+            KeyPair::generate().expect("a key"),
+        );
         let request = CertificateParams::default().serialize_request(&key).expect("a request");
         let certify = |request: &[u8]| authority.certify_person("anna@example.com", "1-2", request);
         let pem = certify(request.der()).expect("certified");

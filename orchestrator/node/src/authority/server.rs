@@ -138,7 +138,10 @@ mod tests {
 
     #[test]
     fn the_server_is_certified_for_every_way_to_reach_it() {
-        let issued = Authority::make().expect("made").issue(&names()).expect("issued");
+        let issued = Authority::make(crate::authority::CLUSTER)
+            .expect("made")
+            .issue(&names())
+            .expect("issued");
         let (_, certificate) = X509Certificate::from_der(&issued.certified.cert[0]).expect("it");
         let san = certificate.subject_alternative_name().expect("names").expect("names");
         let addresses = san.value.general_names.iter().filter_map(|name| match name {
@@ -153,7 +156,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_names_get_a_new_certificate() {
-        let authority = Arc::new(Authority::make().expect("made"));
+        let authority = Arc::new(Authority::make(crate::authority::CLUSTER).expect("made"));
         let (sender, receiver) = watch::channel(names());
         let shown = Shown::start(authority, receiver).expect("issued");
         let before = shown.certificate();

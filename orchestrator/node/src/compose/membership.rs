@@ -8,6 +8,7 @@ use podium_api::Pipeline;
 use podium_api::callbacks::Https;
 use podium_api::client::Enrolment;
 use podium_api::client::{SharedClient, Voter};
+use podium_api::http::{Aggregator, Server};
 use podium_api::seams::{Clock, SystemIds};
 use podium_forming::{Joined, MemberList};
 use podium_init::config::MachineConfig;
@@ -17,7 +18,7 @@ use tokio::sync::watch;
 
 use super::ranges::pipeline_config;
 use super::{Anew, STATE};
-use crate::authority::Authority;
+use crate::authority::{Authority, front_proxy};
 use crate::cluster::Cluster;
 use crate::credential::Keeper;
 use crate::directory::{self, Directory};
@@ -47,7 +48,17 @@ pub(super) struct VoterParts {
     /// How the pipeline calls servers of others.
     pub(super) https: Arc<Https>,
     pub(super) authority: Arc<Authority>,
+    pub(super) aggregator: Arc<Aggregator>,
     pub(super) anew: Anew,
+}
+
+impl VoterParts {
+    /// Makes the servers of APIServices a part of this one, once pods can be reached.
+    pub(super) fn aggregate(&self, server: &Server) {
+        server.aggregate_by(Arc::clone(&self.aggregator));
+        let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
+        tokio::spawn(front_proxy::aggregate(aggregator, self.store.clone(), clients));
+    }
 }
 
 fn any_voter(cluster: &Cluster) -> AnyVoter {
@@ -101,7 +112,8 @@ pub(super) async fn voter(
         held.send_replace(Some(seating.hold(&member, &others, place).await));
     });
     let authority_pem = authority.pem().to_owned();
-    let voter = Some(VoterParts { store, pipeline, https, authority, anew });
+    let aggregator = Aggregator::new(pipeline.clone());
+    let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, anew });
     Ok(Membership { state, mirror: None, client, authority_pem, directory, voter, node_pods })
 }
 

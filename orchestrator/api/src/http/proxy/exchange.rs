@@ -28,7 +28,7 @@ use crate::http::guest::TOKEN_PROTOCOL;
 use crate::http::reply::Reply;
 use crate::http::websocket::has_word;
 use crate::status::Status;
-use crate::streams::PodStreams;
+use crate::streams::{Connection, PodStreams};
 
 /// For TLS with a pod, which answers from the same cluster.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
@@ -55,14 +55,14 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// How a request came here, and what is asked at its end.
-pub(super) struct Way<'a> {
+pub(in crate::http) struct Way<'a> {
     /// The path up to the proxy.
-    pub(super) front: String,
+    pub(in crate::http) front: String,
     /// What is behind it.
-    pub(super) rest: &'a str,
+    pub(in crate::http) rest: &'a str,
     /// Where the client is.
-    pub(super) client: Option<IpAddr>,
-    pub(super) memory: &'a Memory,
+    pub(in crate::http) client: Option<IpAddr>,
+    pub(in crate::http) memory: &'a Memory,
 }
 
 /// Whether a request asks for another protocol.
@@ -90,10 +90,34 @@ pub(super) async fn pass_on(
     } else {
         exchange(stream, request).await
     };
-    let mut response = answered.map_err(unreachable)?;
+    let response = answered.map_err(unreachable)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(incoming(response, links, way.memory));
     }
+    switch(client, response)
+}
+
+/// Asks an API server that has been reached, with what `add` makes of the headers, and gives its answer on as it is.
+pub(in crate::http) async fn relay(
+    connection: Connection,
+    way: &Way<'_>,
+    mut request: Request<Incoming>,
+    add: impl FnOnce(&mut HeaderMap) -> Result<(), Status>,
+) -> Result<Reply, Status> {
+    let client = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
+    let mut request = outgoing(request, way, client.is_some())?;
+    add(request.headers_mut())?;
+    let stream = tokio::io::join(connection.reader, connection.writer);
+    let mut response = exchange(stream, request).await.map_err(unreachable)?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return switch(client, response);
+    }
+    leave_hop(response.headers_mut());
+    Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
+}
+
+/// Goes on in the protocol that a pod has agreed to.
+fn switch(client: Option<OnUpgrade>, mut response: Response<Incoming>) -> Result<Reply, Status> {
     let client =
         client.ok_or_else(|| unreachable("it speaks another protocol than it was asked in"))?;
     tokio::spawn(join(client, hyper::upgrade::on(&mut response)));
@@ -101,7 +125,7 @@ pub(super) async fn pass_on(
         .map(|_| http_body_util::Empty::new().map_err(|never| match never {}).boxed_unsync()))
 }
 
-fn unreachable(why: impl std::fmt::Display) -> Status {
+pub(in crate::http) fn unreachable(why: impl std::fmt::Display) -> Status {
     Status::service_unavailable(format!("error trying to reach service: {why}"))
 }
 

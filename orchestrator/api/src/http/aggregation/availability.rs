@@ -1,0 +1,70 @@
+//! Whether a registered server is there, as far as objects tell; and the condition that says so, with Kubernetes' reasons. Pure.
+
+use podium_store::{Record, View};
+use podium_types::kind::resources;
+use podium_types::kinds::apiregistration::api_service::{self, AVAILABLE, LOCAL, availability};
+use podium_types::object::{self, list_at};
+use podium_types::{Now, ObjectKey, Step};
+use serde_json::{Value, json};
+
+use crate::http::endpoints;
+
+/// Reason and message of the condition.
+pub(super) type Verdict = (&'static str, String);
+
+pub(super) const PASSED: &str = "Passed";
+
+/// The addresses of the pods that are ready at a port of a Service, or why there are none.
+pub(super) fn behind(view: &View, service: &ObjectKey, port: u16) -> Result<Vec<String>, Verdict> {
+    let ObjectKey { namespace, name, .. } = service;
+    let called = format!("service/{name} in {namespace:?}");
+    let service = view.get(&service.storage_key()).map(|record| parse(record));
+    let service = service.ok_or_else(|| ("ServiceNotFound", format!("{called} is not present")))?;
+    let number = port.to_string();
+    let port = endpoints::port_name(&service, &number)
+        .map_err(|_| ("ServicePortError", format!("{called} is not listening on port {port}")))?;
+    let prefix = slices(namespace);
+    let is_its =
+        |it: &Value| object::label(it, "kubernetes.io/service-name") == Some(name.as_str());
+    let slices: Vec<Value> = view.range(&prefix).map(|it| parse(it)).filter(is_its).collect();
+    if slices.is_empty() {
+        return Err(("EndpointsNotFound", format!("cannot find endpointslices for {called}")));
+    }
+    let ready = endpoints::ready(&slices, port, namespace);
+    if ready.is_empty() {
+        let why = format!("endpointslices for {called} have no addresses with port name {port:?}");
+        return Err(("MissingEndpoints", why));
+    }
+    Ok(ready.iter().map(|it| format!("{}:{}", it.address, it.port)).collect())
+}
+
+/// Where the slices of a namespace are in the store.
+pub(super) fn slices(namespace: &str) -> String {
+    ObjectKey::prefix(&resources::ENDPOINT_SLICES, Some(namespace))
+}
+
+/// The step that makes an APIService say this, unless it does. Conditions of others stay.
+pub(super) fn tell(record: &Record, (reason, message): (&str, &str), now: Now) -> Option<Step> {
+    let object = parse(record);
+    let status = if [PASSED, LOCAL.0].contains(&reason) { "True" } else { "False" };
+    let known = availability(&object).filter(|it| it["status"] == status);
+    if known.is_some_and(|it| it["reason"] == reason && it["message"] == message) {
+        return None;
+    }
+    let since = known.map_or_else(|| now.time().into(), |it| it["lastTransitionTime"].clone());
+    let mut conditions = list_at(&object, &["status", "conditions"]).to_vec();
+    conditions.retain(|it| it["type"] != AVAILABLE);
+    let condition = json!({"type": AVAILABLE, "status": status, "reason": reason, "message": message, "lastTransitionTime": since});
+    conditions.insert(0, condition);
+    let metadata =
+        json!({"uid": object::uid(&object), "resourceVersion": record.mod_revision.0.to_string()});
+    Some(Step::Patch {
+        key: object::key_of(api_service::RESOURCE, &object),
+        subresource: Some("status"),
+        patch: json!({"metadata": metadata, "status": {"conditions": conditions}}),
+    })
+}
+
+pub(super) fn parse(record: &Record) -> Value {
+    serde_json::from_slice(&record.value).unwrap_or_default()
+}

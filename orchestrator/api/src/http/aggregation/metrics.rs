@@ -1,0 +1,100 @@
+//! Metrics for autoscalers, of the servers of `custom.metrics.k8s.io` and `external.metrics.k8s.io`.
+//!
+//! Tenants write what is asked, and it is asked with the rights of a controller: so it is always of the autoscaler's namespace, and no
+//! name becomes more than one part of the path.
+
+use std::time::Duration;
+
+use podium_types::kinds::autoscaling::inquiry::{About, Answer, Question, Reading};
+use podium_types::{Quantity, names};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Aggregator;
+use super::identity::escaped;
+use crate::scaling;
+
+/// Groups, and the versions of them that are understood, the better first.
+const CUSTOM: (&str, &[&str]) = ("custom.metrics.k8s.io", &["v1beta2", "v1beta1"]);
+const EXTERNAL: (&str, &[&str]) = ("external.metrics.k8s.io", &["v1beta1"]);
+
+/// For an answer, with the wait for a turn: less than the ten seconds of a round.
+const PATIENCE: Duration = Duration::from_secs(8);
+
+/// What all versions of both groups have in common.
+#[derive(Deserialize)]
+struct Values {
+    items: Option<Vec<Item>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Item {
+    #[serde(default)]
+    described_object: Described,
+    value: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Described {
+    name: String,
+}
+
+impl Aggregator {
+    /// The values of a metric in a namespace, within seconds.
+    ///
+    /// # Errors
+    /// A sentence for the autoscaler's condition.
+    pub async fn read_metric(&self, namespace: &str, question: &Question) -> Answer {
+        let (group, versions) = match question.about {
+            About::External => EXTERNAL,
+            About::Pods(_) | About::Object(_) => CUSTOM,
+        };
+        let server =
+            versions.iter().find_map(|it| self.server(group, it).filter(|it| it.is_available));
+        let server = server.ok_or_else(|| format!("no APIService of {group} is available"))?;
+        let path = format!("/{}/namespaces/{namespace}/{}", server.path(), self.rest(question)?);
+        let values: Values = self.get(&server, &scaling::user(), &path, PATIENCE).await?;
+        values.items.unwrap_or_default().into_iter().map(reading).collect()
+    }
+
+    /// What stands behind the namespace.
+    fn rest(&self, Question { metric, series, about }: &Question) -> Result<String, String> {
+        let (metric, series) = (segment(metric)?, escaped(series));
+        let of = match about {
+            About::External => return Ok(format!("{metric}?labelSelector={series}")),
+            About::Pods(pods) => {
+                let pods = escaped(pods);
+                return Ok(format!(
+                    "pods/*/{metric}?labelSelector={pods}&metricLabelSelector={series}"
+                ));
+            }
+            // Its own, whichever is named.
+            About::Object(named) if named.group.is_empty() && named.kind == "Namespace" => {
+                "metrics".to_owned()
+            }
+            About::Object(named) => {
+                let resource = scaling::resource_of(&self.pipeline, named)?;
+                format!("{}/{}", resource.names, segment(&named.name)?)
+            }
+        };
+        Ok(format!("{of}/{metric}?metricLabelSelector={series}"))
+    }
+}
+
+fn segment(name: &str) -> Result<String, String> {
+    match names::path_segment(name).first() {
+        Some(reason) => Err(format!("a name {reason}")),
+        None => Ok(escaped(name)),
+    }
+}
+
+fn reading(item: Item) -> Result<Reading, String> {
+    let value = match &item.value {
+        Value::String(text) => Quantity::parse(text),
+        other => Quantity::parse(&other.to_string()),
+    };
+    let value = value.map_err(|_| "a value is no quantity")?;
+    Ok(Reading { of: item.described_object.name, value_milli: value.milli_value() })
+}

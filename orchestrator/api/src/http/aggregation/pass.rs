@@ -1,0 +1,162 @@
+//! Requests on their way to a registered server: those of clients, and this server's own.
+
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use http::Request;
+use http::header::LOCATION;
+use hyper::body::Incoming;
+use podium_limits::{Bounds, Share};
+use podium_types::schema::weight;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::timeout;
+
+use super::asked::Asked;
+use super::{Aggregator, Registration, identity};
+use crate::auth::{Subject, User};
+use crate::callbacks::{Call, CallError, Manners, Patience, Place};
+use crate::http::proxy::exchange::{self, Way};
+use crate::http::{Context, Reply, Server, receive};
+use crate::status::Status;
+use crate::streams::{Connection, Reader};
+
+/// Each request that is passed on has one. With those to webhooks they are fewer than a machine takes from another, so the store
+/// keeps its own.
+pub(super) const CONNECTIONS: Bounds = Bounds { all: 96, each: 48 };
+/// For a connection, and for a server to say what it has; Kubernetes has as much.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// Until any other answer begins; Kubernetes waits as long. One that has begun may go on for ever.
+const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+/// Of an answer that this server reads itself: a metric of some thousand pods, or a catalogue of ten thousand metrics.
+const ANSWER_BYTES: usize = 2 << 20;
+/// Of what is wrong with an answer: it may quote the answer, and gets into conditions.
+const COMPLAINT_CHARS: usize = 300;
+
+impl Server {
+    pub(in crate::http) async fn handle_remote(
+        &self,
+        context: &Context<'_>,
+        (aggregator, server): (&Aggregator, &Registration),
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let reached = async {
+            let asked = Asked::parse(context.method, context.path, &context.query)?;
+            aggregator.authorize(context, server, &asked).await?;
+            let limit = if asked.resource.is_empty() { PATIENCE } else { ANSWER_LIMIT };
+            Ok((aggregator.connect(server, context.user).await?, limit))
+        };
+        let (connection, limit) = match reached.await {
+            Ok(reached) => reached,
+            Err(status) => {
+                let time = self.clients.limits.refused_body;
+                receive::discard(request.into_body(), context.user, time).await;
+                return Err(status);
+            }
+        };
+        let client = request.extensions().get::<IpAddr>().copied();
+        let way = Way { front: String::new(), rest: context.path, client, memory: context.memory };
+        let passed =
+            exchange::relay(connection, &way, request, |it| identity::name(it, context.user));
+        let late = |_| Status::timeout(format!("the APIService {} does not answer", server.name));
+        let reply = timeout(limit, passed).await.map_err(late)??;
+        if reply.status().is_redirection() && reply.headers().contains_key(LOCATION) {
+            // Clients would follow it, with what proves who they are.
+            return Err(exchange::unreachable("it answers with a redirection"));
+        }
+        Ok(reply)
+    }
+}
+
+impl Aggregator {
+    async fn authorize(
+        &self,
+        context: &Context<'_>,
+        server: &Registration,
+        Asked { verb, resource, subresource, namespace, name }: &Asked,
+    ) -> Result<(), Status> {
+        if resource.is_empty() {
+            return self.pipeline.authorize(context.user, verb, Subject::Path(context.path)).await;
+        }
+        let resource = &self.pipeline.resource_of(&server.group, resource);
+        let subject = Subject::Object { resource, subresource, namespace, name };
+        self.pipeline.authorize(context.user, verb, subject).await
+    }
+
+    /// TLS with a pod of the server, for one request of a user.
+    async fn connect(&self, server: &Registration, user: &User) -> Result<Connection, Status> {
+        if !server.is_available {
+            return Err(Status::service_unavailable(format!(
+                "the server is currently unable to handle the request: the APIService {} is not available",
+                server.name
+            )));
+        }
+        let place = self.connections.take(user.name.clone(), 1).ok_or_else(Status::busy)?;
+        let manners = self.manners(server).map_err(exchange::unreachable)?;
+        let opened = self.pipeline.outside().callbacks.connect(&server.callee, &manners, PATIENCE);
+        let Connection { reader, writer } =
+            opened.await.map_err(|error| exchange::unreachable(complaint(error)))?;
+        Ok(Connection { reader: Box::pin(Counted { reader, _place: place }), writer })
+    }
+
+    fn manners(&self, server: &Registration) -> Result<Manners, String> {
+        let front = self.front.get().ok_or("the front proxy has no certificate yet")?;
+        Ok(Manners {
+            certificate: Some(front.certificate()?),
+            trusts_anybody: server.trusts_anybody,
+        })
+    }
+
+    /// What a server answers to a GET of a user in so much time; the error is a sentence.
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        server: &Registration,
+        user: &User,
+        asked: &str,
+        time: Duration,
+    ) -> Result<T, String> {
+        let mut callee = server.callee.clone();
+        if let Place::Service { path, .. } = &mut callee.place {
+            asked.clone_into(path);
+        }
+        let mut call = Call { manners: self.manners(server)?, ..Call::default() };
+        identity::name(&mut call.headers, user).map_err(|status| status.message)?;
+        let patience = Patience { time, answer_bytes: ANSWER_BYTES };
+        let body = self.pipeline.outside().callbacks.send(&callee, call, patience).await;
+        let body = body.map_err(complaint)?;
+        if weight::of_json(&body) > weight::BYTES_MAX {
+            return Err("the answer has too many parts".to_owned());
+        }
+        serde_json::from_slice(&body).map_err(|error| {
+            format!("the answer cannot be read: {error}").chars().take(COMPLAINT_CHARS).collect()
+        })
+    }
+}
+
+/// What went wrong, without the words that are for webhooks.
+fn complaint(error: CallError) -> String {
+    match error {
+        CallError::Unreachable(why) => why,
+        CallError::TooSlow(time) => format!("no answer within {time:?}"),
+        other => other.to_string(),
+    }
+}
+
+/// What a server says, on a connection that has its place for as long as this is read.
+struct Counted {
+    reader: Reader,
+    _place: Share<String>,
+}
+
+impl AsyncRead for Counted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.reader.as_mut().poll_read(context, buffer)
+    }
+}

@@ -1,0 +1,47 @@
+//! What an APIService says that names a Service.
+
+use podium_store::Record;
+use podium_types::kinds::apiregistration::api_service::{availability, is_reserved};
+use podium_types::object::{self, bool_at, i64_at, str_at};
+use serde_json::Value;
+
+use crate::callbacks::Callee;
+
+/// See the module.
+#[derive(Debug)]
+pub(in crate::http) struct Registration {
+    pub(super) name: String,
+    pub(super) group: String,
+    pub(super) version: String,
+    pub(super) group_priority: i64,
+    pub(super) version_priority: i64,
+    pub(super) callee: Callee,
+    /// `insecureSkipTLSVerify`
+    pub(super) trusts_anybody: bool,
+    /// As the leader has last said.
+    pub(super) is_available: bool,
+}
+
+impl Registration {
+    /// `None` for one that is local; and for one that was made before this version of Podium served its group.
+    pub(super) fn read(record: &Record) -> Option<Self> {
+        let object: Value = serde_json::from_slice(&record.value).ok()?;
+        let spec = object.get("spec").filter(|spec| spec["service"].is_object())?;
+        let (group, version) = (str_at(spec, &["group"])?, str_at(spec, &["version"])?);
+        (!is_reserved(group, version)).then(|| Self {
+            name: object::name(&object).to_owned(),
+            group: group.to_owned(),
+            version: version.to_owned(),
+            group_priority: i64_at(spec, &["groupPriorityMinimum"]).unwrap_or_default(),
+            version_priority: i64_at(spec, &["versionPriority"]).unwrap_or_default(),
+            callee: Callee::of(spec),
+            trusts_anybody: bool_at(spec, &["insecureSkipTLSVerify"]),
+            is_available: availability(&object).is_some_and(|it| it["status"] == "True"),
+        })
+    }
+
+    /// `apis/GROUP/VERSION`
+    pub(super) fn path(&self) -> String {
+        format!("apis/{}/{}", self.group, self.version)
+    }
+}
