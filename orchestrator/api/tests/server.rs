@@ -71,6 +71,8 @@ mod machines;
 mod proxy;
 #[path = "server/scheduler.rs"]
 mod scheduler;
+#[path = "server/schemas.rs"]
+mod schemas;
 #[path = "server/secrecy.rs"]
 mod secrecy;
 #[path = "server/sign_in.rs"]

@@ -3,6 +3,8 @@
 //! A version is a [`Definition`] like that of a built-in kind, with one form. Which definitions are served, how objects get from one
 //! version to another, and who runs their CEL rules is the API's to say. Which CustomResourceDefinitions are valid is with that kind.
 
+pub(crate) mod columns;
+mod json_path;
 mod rules;
 mod scale;
 pub mod standing;
@@ -174,3 +176,6 @@ fn selectable(field: &Value) -> Field {
         other => other.to_string(),
     })
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -57,6 +57,13 @@ pub fn path_segment(text: &str) -> Vec<String> {
     found.map(|part| format!("may not contain '{part}'")).collect()
 }
 
+/// The name of a kind.
+#[must_use]
+pub fn kind(text: &str) -> Vec<String> {
+    let reasons = dns_1035_label(&text.to_ascii_lowercase()).into_iter();
+    reasons.map(|it| format!("may have mixed case, but should otherwise match: {it}")).collect()
+}
+
 /// A label that starts with a letter (RFC 1035): names of Services.
 #[must_use]
 pub fn dns_1035_label(text: &str) -> Vec<String> {

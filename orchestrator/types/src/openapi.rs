@@ -4,6 +4,8 @@
 //! kubectl reads them for `explain`, and to compute strategic merge patches: without the patch marks it would send
 //! lists whole, and what was removed from them would stay. Documents are made on demand and kept by nobody here.
 
+mod custom;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
@@ -12,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::kind::{Kind, Name};
 use crate::resource::{Resource, Verb};
-use crate::schema::{mark, merge_of, unpacked};
+use crate::schema::{Schema, mark, merge_of, unpacked};
 
 const PACKED_REFERENCE: &str = "#/$defs/";
 const REFERENCE: &str = "#/components/schemas/";
@@ -22,7 +24,8 @@ const LIST_METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 /// The name under which the schema of a list of a kind stands.
 #[must_use]
 pub fn list_schema_name(kind: &Kind) -> String {
-    format!("{}List", kind.schema.definition())
+    let package = kind.schema.definition().rsplit_once('.').map_or("", |(package, _)| package);
+    format!("{package}.{}", kind.list_name())
 }
 
 /// What stands under `components.schemas` in a document of these resources: their kinds and lists of them, what travels with
@@ -31,7 +34,7 @@ pub fn list_schema_name(kind: &Kind) -> String {
 #[must_use]
 pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
     let mut text = String::new();
-    each_schema(resources, |name, schema| {
+    each_schema(resources, false, |name, schema| {
         let comma = if text.is_empty() { "{" } else { "," };
         // Writing to a String cannot fail.
         let _ = write!(text, "{comma}{}:{schema}", Value::from(name));
@@ -43,25 +46,22 @@ pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String 
 /// Gives each of what stands under `definitions` in the document of all resources, in the words of OpenAPI v2.
 pub fn each_definition<'a>(
     resources: impl IntoIterator<Item = &'a Resource>,
-    mut take: impl FnMut(&str, &Value),
+    take: impl FnMut(&str, &Value),
 ) {
-    each_schema(resources, |name, schema| {
-        let mut schema = schema.clone();
-        older(&mut schema);
-        take(name, &schema);
-    });
+    each_schema(resources, true, take);
 }
 
 fn each_schema<'a>(
     resources: impl IntoIterator<Item = &'a Resource>,
+    is_older: bool,
     mut take: impl FnMut(&str, &Value),
 ) {
-    let mut document = Document::default();
+    let mut document = Document { is_older, ..Document::default() };
     let mut groups = BTreeSet::<(Name, Name)>::new();
     for resource in resources {
         groups.insert((resource.kind.group.clone(), resource.kind.version.clone()));
         if resource.has(Verb::List) {
-            take(&list_schema_name(&resource.kind), &list_schema(&resource.kind));
+            take(&list_schema_name(&resource.kind), &document.worded(list_schema(&resource.kind)));
         }
         document.kind(&resource.kind);
         let parts = resource.definition.subresources.iter();
@@ -106,15 +106,25 @@ fn older(schema: &mut Value) {
 struct Document {
     /// Definitions that stand in it, or will: by name, with the marks of their kinds.
     wanted: BTreeMap<String, Vec<Value>>,
-    /// What custom kinds have given.
-    given: BTreeMap<String, Value>,
+    /// Those of custom kinds, which are unpacked one after the other.
+    given: BTreeMap<String, Schema>,
+    /// Whether it is of OpenAPI v2.
+    is_older: bool,
 }
 
 impl Document {
+    /// A schema of v3 in the words of this document.
+    fn worded(&self, mut schema: Value) -> Value {
+        if self.is_older {
+            older(&mut schema);
+        }
+        schema
+    }
+
     fn kind(&mut self, kind: &Kind) {
         let name = kind.schema.definition().to_owned();
-        if let Some(given) = kind.schema.given() {
-            self.given.insert(name.clone(), whole(&given));
+        if kind.schema.is_custom() {
+            self.given.insert(name.clone(), kind.schema.clone());
         }
         let (marks, mark) =
             (self.wanted.entry(name).or_default(), gvk(&kind.group, &kind.version, &kind.name));
@@ -134,12 +144,18 @@ impl Document {
             if !seen.insert(name.clone()) {
                 continue;
             }
-            let built_in = definitions.get(name.as_str()).map(|definition| {
-                serde_json::from_str(definition.get()).expect("packed by the build script")
-            });
-            let Some(mut schema) = built_in.or_else(|| self.given.remove(&name)) else { continue };
             let mut referred = BTreeSet::new();
-            finish(&name, &mut schema, &mut referred);
+            let mut schema = if let Some(definition) = definitions.get(name.as_str()) {
+                let mut schema =
+                    serde_json::from_str(definition.get()).expect("packed by the build script");
+                finish(&name, &mut schema, &mut referred);
+                self.worded(schema)
+            } else if let Some(given) = self.given.get(&name).and_then(Schema::given) {
+                referred.insert(METADATA.to_owned());
+                if self.is_older { custom::older(given) } else { custom::newer(given) }
+            } else {
+                continue;
+            };
             for name in referred.into_iter().filter(|name| !seen.contains(name)) {
                 self.wanted.entry(name).or_default();
             }
@@ -151,25 +167,12 @@ impl Document {
     }
 }
 
-/// The schema of a custom kind, with what every object has.
-fn whole(given: &Value) -> Value {
-    let mut schema = given.clone();
-    schema["properties"]["apiVersion"] =
-        json!({"type": "string", "description": "The version of this representation."});
-    schema["properties"]["kind"] =
-        json!({"type": "string", "description": "The kind of this object."});
-    schema["properties"]["metadata"] = json!({
-        "$ref": format!("{PACKED_REFERENCE}{METADATA}"), "description": "Standard object metadata.",
-    });
-    schema
-}
-
 fn gvk(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
 fn list_schema(kind: &Kind) -> Value {
-    let name = format!("{}List", kind.name);
+    let name = kind.list_name();
     json!({
         "description": format!("{name} is a list of {} objects.", kind.name),
         "type": "object",

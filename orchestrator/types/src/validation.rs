@@ -27,6 +27,7 @@ pub(crate) use report::{entries, items, text};
 #[allow(missing_docs, reason = "the names are Kubernetes' and say it")]
 pub enum CauseReason {
     Invalid,
+    TypeInvalid,
     Required,
     NotSupported,
     NotFound,
@@ -42,6 +43,7 @@ impl CauseReason {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Invalid => "FieldValueInvalid",
+            Self::TypeInvalid => "FieldValueTypeInvalid",
             Self::Required => "FieldValueRequired",
             Self::NotSupported => "FieldValueNotSupported",
             Self::NotFound => "FieldValueNotFound",

@@ -19,6 +19,8 @@ const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const OBJECTS: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 const CUSTOM_OBJECTS: &str = "application/json, application/yaml";
 const PATCHES: &str = "application/json-patch+json, application/merge-patch+json, application/strategic-merge-patch+json, application/apply-patch+yaml";
+const CUSTOM_PATCHES: &str =
+    "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
 const APPLIED: &str = "application/apply-patch+yaml";
 
 /// The media type of the body, without parameters; empty if there is none.
@@ -51,7 +53,7 @@ pub(super) fn options(headers: &HeaderMap, body: &Bytes) -> Result<Value, Status
     }
 }
 
-/// The patch in a body.
+/// The patch in a body. `strategic`: whether the kind knows such; custom ones do not.
 pub(super) fn patch(headers: &HeaderMap, body: &Bytes, strategic: bool) -> Result<Patch, Status> {
     let patch = match media_type(headers).as_str() {
         "application/json-patch+json" => Patch::json(json(body)?),
@@ -59,7 +61,8 @@ pub(super) fn patch(headers: &HeaderMap, body: &Bytes, strategic: bool) -> Resul
         "application/strategic-merge-patch+json" if strategic => {
             Patch::strategic(json_or_yaml(body)?)
         }
-        _ => return Err(Status::unsupported_media_type(PATCHES)),
+        _ if strategic => return Err(Status::unsupported_media_type(PATCHES)),
+        _ => return Err(Status::unsupported_media_type(CUSTOM_PATCHES)),
     };
     patch.map_err(|error| Status::bad_request(error.to_string()))
 }
@@ -139,7 +142,14 @@ fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
 fn yaml(body: &Bytes) -> Result<Value, Status> {
     let options = yaml_options(DuplicateKeyPolicy::Error);
     serde_saphyr::from_slice_with_options(body, options).map_err(|error| {
-        Status::bad_request(format!("error decoding the body of the request: {error}"))
+        let why = match error.without_snippet() {
+            // Clients know these words.
+            serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
+                format!("line {}: key {key:?} already set in map", location.line())
+            }
+            _ => error.to_string(),
+        };
+        Status::bad_request(format!("error decoding the body of the request: {why}"))
     })
 }
 

@@ -8,6 +8,8 @@
 
 pub(super) mod older;
 
+use std::sync::OnceLock;
+
 use http::HeaderValue;
 use http::header::{CACHE_CONTROL, ETAG, LOCATION, VARY};
 use podium_types::Resource;
@@ -73,14 +75,35 @@ fn path_of(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// The documents, hashed once for each registry.
+/// The documents, named once for each registry. None is built for that but those of built-in kinds, once.
 fn documents(resources: &Resources) -> &[Document] {
     resources.documents(|resources| {
         let document = |(group, version): (&str, &str)| {
-            let hash = reply::hash(build(resources, group, version).as_bytes());
+            let mut made_of = format!("{}{group}/{version}", built_in_hash()).into_bytes();
+            for resource in resources.of_group_version(group, version) {
+                let kind = &resource.kind;
+                let parts = resource.definition.subresources.iter().map(|part| part.name);
+                let names = (&resource.names.resource, &kind.name, kind.list_name());
+                let said = (names, resource.namespaced(), parts.collect::<Vec<_>>());
+                made_of.extend(format!("{said:?}").bytes());
+                made_of.extend(kind.schema.digest().unwrap_or_default());
+            }
+            let hash = reply::hash(&made_of);
             Document { group: group.to_owned(), version: version.to_owned(), hash }
         };
         resources.group_versions().into_iter().map(document).collect()
+    })
+}
+
+/// Of all that this version of Podium puts into documents by itself.
+fn built_in_hash() -> &'static str {
+    static HASH: OnceLock<String> = OnceLock::new();
+    HASH.get_or_init(|| {
+        let resources = Resources::built_in();
+        let all = resources.group_versions().into_iter();
+        let all =
+            all.map(|(group, version)| reply::hash(build(&resources, group, version).as_bytes()));
+        reply::hash(all.collect::<String>().as_bytes())
     })
 }
 

@@ -139,7 +139,7 @@ impl Server {
                 let message = "Forbidden: may not be specified for non-apply patch";
                 return Err(patch_options("force", "FieldValueForbidden", message));
             }
-            let patch = body::patch(context.headers, bytes, true)?;
+            let patch = body::patch(context.headers, bytes, !target.kind().schema.is_custom())?;
             return Ok((200, self.pipeline.patch(user, target, &patch, options).await?));
         }
         if query.get("fieldManager").is_none() {
@@ -179,7 +179,7 @@ impl Server {
         let revision = deleted.iter().map(|one| one.revision).max().unwrap_or_default();
         let items: Vec<_> = deleted.iter().map(|one| one.shown(&target.resource)).collect();
         let list = json!({
-            "kind": format!("{}List", target.resource.kind.name), "apiVersion": target.resource.kind.api_version(),
+            "kind": target.resource.kind.list_name(), "apiVersion": target.resource.kind.api_version(),
             "metadata": {"resourceVersion": revision.to_string()}, "items": items,
         });
         Ok(reply::value(200, encoding, &list))

@@ -125,9 +125,9 @@ impl View {
         }
         match self.form.shape {
             Shape::Whole => {
-                let (kind, version) = (&resource.kind.name, resource.kind.api_version());
+                let (kind, version) = (resource.kind.list_name(), resource.kind.api_version());
                 format!(
-                    r#"{{"kind":"{kind}List","apiVersion":"{version}","metadata":{metadata},"items":["#
+                    r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":{metadata},"items":["#
                 )
             }
             Shape::Metadata => format!(

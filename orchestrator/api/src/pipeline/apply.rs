@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 use super::create::{complete, other_name};
 use super::read::check_verb;
 use super::update::Wanted;
-use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode, managed};
+use super::{
+    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode, managed, scale,
+};
 use crate::auth::User;
 use crate::patch::{self, Author, Saying};
 use crate::status::Status;
@@ -148,11 +150,7 @@ fn of_part(target: &Target<'_>, said: &Value) -> Value {
     let kind = &target.resource.definition.forms[0].kind;
     let status = target.part_name() == "status";
     let mut part = match (target.action(), target.resource.conversion()) {
-        (Some(Action::Scale), _) => {
-            let replicas = object::at(said, &["spec", "replicas"]).clone();
-            let spec = if replicas.is_null() { json!({}) } else { json!({"replicas": replicas}) };
-            json!({"metadata": said["metadata"], "spec": spec})
-        }
+        (Some(Action::Scale), _) => scale::said(&target.resource.definition, said),
         (_, Some(conversion)) => (conversion.to_storage)(said),
         (_, None) => said.clone(),
     };

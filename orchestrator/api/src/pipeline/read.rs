@@ -132,7 +132,8 @@ impl Pipeline {
                     &mut object,
                     Some(record.mod_revision.0),
                 );
-                Ok(Served::made(Arc::clone(&target.resource), scale::of(&object)))
+                let scale = scale::shown(&target.resource.definition, &object)?;
+                Ok(Served::made(Arc::clone(&target.resource), scale))
             }
             Some(_) => Err(Status::method_not_allowed(&target.names(), "get")),
         }

@@ -1,19 +1,78 @@
-//! The number of replicas of an object, as an object of its own.
+//! The number of replicas of an object, as an object of its own. Built-in kinds have it in `spec.replicas`; custom ones say where.
 
+use podium_types::custom::{self, Scale};
 use podium_types::object;
+use podium_types::resource::Definition;
 use podium_types::selector::LabelSelector;
 use serde_json::{Value, json};
 
+use crate::status::Status;
+
 /// The Scale of a stored object with its resourceVersion.
-pub(crate) fn of(object: &Value) -> Value {
-    let mut metadata =
-        json!({"name": object::name(object), "namespace": object::namespace(object)});
-    for field in ["uid", "resourceVersion", "creationTimestamp"] {
+pub(crate) fn of(definition: &Definition, object: &Value) -> Value {
+    let mut metadata = json!({});
+    for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         let value = object::at(object, &["metadata", field]);
         if !value.is_null() {
             metadata[field] = value.clone();
         }
     }
+    let (wanted, present, selector) = match paths(definition) {
+        Some(paths) => (
+            Scale::read(object, &paths.wanted_path),
+            Scale::read(object, &paths.present_path),
+            Scale::read(object, &paths.selector_path).as_str().unwrap_or_default().to_owned(),
+        ),
+        None => (&object["spec"]["replicas"], &object["status"]["replicas"], selector(object)),
+    };
+    let [wanted, present] = [wanted, present].map(|count| count.as_i64().unwrap_or_default());
+    json!({
+        "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata,
+        "spec": {"replicas": wanted}, "status": {"replicas": present, "selector": selector},
+    })
+}
+
+/// The same for somebody who reads it: an object that does not say how many it wants has not asked for none.
+pub(super) fn shown(definition: &Definition, object: &Value) -> Result<Value, Status> {
+    match paths(definition).map(|paths| &paths.wanted_path) {
+        Some(path) if Scale::read(object, path).is_null() => {
+            Err(Status::internal(format!("the spec replicas field {path:?} does not exist")))
+        }
+        _ => Ok(of(definition, object)),
+    }
+}
+
+/// The object with the number of replicas of a Scale.
+pub(crate) fn put(definition: &Definition, stored: &Value, scale: &Value) -> Value {
+    let mut object = stored.clone();
+    let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
+    ask(definition, &mut object, replicas.into());
+    object
+}
+
+/// What somebody says of the object who applies a Scale.
+pub(super) fn said(definition: &Definition, scale: &Value) -> Value {
+    let mut object = json!({"metadata": scale["metadata"], "spec": {}});
+    if let Some(replicas) = object::i64_at(scale, &["spec", "replicas"]) {
+        ask(definition, &mut object, replicas.into());
+    }
+    object
+}
+
+fn ask(definition: &Definition, object: &mut Value, replicas: Value) {
+    if let Some(paths) = paths(definition) {
+        paths.ask(object, replicas);
+        custom::prune(definition, object);
+    } else {
+        object::child_mut(object::map_of(object), "spec").insert("replicas".to_owned(), replicas);
+    }
+}
+
+fn paths(definition: &Definition) -> Option<&Scale> {
+    definition.custom.as_ref()?.scale.as_ref()
+}
+
+fn selector(object: &Value) -> String {
     let selector = object::at(object, &["spec", "selector"]);
     // That of a ReplicationController is a plain map.
     let is_plain = selector.as_object().is_some_and(|map| map.values().any(Value::is_string));
@@ -22,20 +81,5 @@ pub(crate) fn of(object: &Value) -> Value {
     } else {
         LabelSelector::from_object(selector)
     };
-    let selector = selector.map(|selector| selector.to_string()).unwrap_or_default();
-    let wanted = object::i64_at(object, &["spec", "replicas"]).unwrap_or_default();
-    let present = object::i64_at(object, &["status", "replicas"]).unwrap_or_default();
-    json!({
-        "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata,
-        "spec": {"replicas": wanted}, "status": {"replicas": present, "selector": selector},
-    })
-}
-
-/// The object with the number of replicas of a Scale.
-pub(crate) fn put(stored: &Value, scale: &Value) -> Value {
-    let mut object = stored.clone();
-    let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
-    object::child_mut(object::map_of(&mut object), "spec")
-        .insert("replicas".to_owned(), json!(replicas));
-    object
+    selector.map(|selector| selector.to_string()).unwrap_or_default()
 }

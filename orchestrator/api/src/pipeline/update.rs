@@ -120,7 +120,7 @@ impl Pipeline {
             let answer = |pipeline: &Self, draft: Value, revision: u64| {
                 let mut written = pipeline.written(target, draft, Some(revision), warnings.clone());
                 if is_scale(target) {
-                    written.object = scale::of(&written.object);
+                    written.object = scale::of(&target.resource.definition, &written.object);
                 }
                 written
             };
@@ -170,7 +170,7 @@ impl Pipeline {
         // 0 is a version that no object has; clients send it for none.
         match object::resource_version(object).filter(|version| *version != "0") {
             None if target.resource.definition.unconditional_update
-                || target.subresource.is_some() =>
+                || target.subresource.is_some() && !target.kind().schema.is_custom() =>
             {
                 Ok(())
             }
@@ -291,7 +291,7 @@ fn part_of(target: &Target<'_>) -> Option<&'static str> {
 /// What the client sees of a stored object.
 fn present(target: &Target<'_>, stored: &Value) -> Value {
     match target.resource.conversion() {
-        _ if is_scale(target) => scale::of(stored),
+        _ if is_scale(target) => scale::of(&target.resource.definition, stored),
         Some(conversion) => (conversion.from_storage)(stored),
         None => stored.clone(),
     }
@@ -300,7 +300,7 @@ fn present(target: &Target<'_>, stored: &Value) -> Value {
 /// The stored form of what the client sent.
 fn whole(target: &Target<'_>, mut object: Value, stored: &Value) -> Value {
     if is_scale(target) {
-        return scale::put(stored, &object);
+        return scale::put(&target.resource.definition, stored, &object);
     }
     if part_of(target) == Some("finalize") {
         let mut whole = stored.clone();

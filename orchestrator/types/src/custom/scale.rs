@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::object::map_of;
-use crate::validation::text;
+use crate::validation::{Path, Report, text};
 
 /// The paths of `subresources.scale`: names of fields, each behind a dot.
 #[derive(Debug, Clone)]
@@ -39,5 +39,21 @@ impl Scale {
         let names = self.wanted_path.split('.').skip(1);
         *names.fold(object, |place, name| map_of(place).entry(name).or_insert(Value::Null)) =
             replicas;
+    }
+
+    /// Whatever the schema says, a Scale has to be made of what stands at the paths. Of a status that is written, only that counts.
+    pub(super) fn validate(&self, report: &mut Report, object: &Value, only_status: bool) {
+        for path in [&self.wanted_path, &self.present_path, &self.selector_path] {
+            let value = Self::read(object, path);
+            let detail = match value.as_i64() {
+                _ if value.is_null() || only_status && !path.starts_with(".status.") => continue,
+                _ if *path == self.selector_path && value.is_string() => continue,
+                _ if *path == self.selector_path => "should be a string",
+                Some(0..=0x7fff_ffff) => continue,
+                Some(0..) => "should be less than or equal to 2147483647",
+                _ => "should be a non-negative integer",
+            };
+            report.invalid(&Path::Root.child(path), value.clone(), detail);
+        }
     }
 }

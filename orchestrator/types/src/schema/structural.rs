@@ -3,16 +3,27 @@
 //! An object is pruned when it is decoded, then it gets its defaults, then it is validated. Whether a schema is structural is checked
 //! with its definition; here anything is taken, and what makes no sense says nothing.
 
+mod check;
 mod defaults;
+mod demands;
+mod formats;
+mod pattern;
 
 use serde_json::{Map, Value};
 
 use super::weight;
 use crate::validation::{Path, entries};
+use demands::Demand;
+
+pub(crate) use check::is_bounded;
+pub(crate) use demands::TYPES;
+pub(crate) use pattern::Patterns;
 
 pub(crate) const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 pub(crate) const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 pub(crate) const INT_OR_STRING: &str = "x-kubernetes-int-or-string";
+pub(crate) const LIST_TYPE: &str = "x-kubernetes-list-type";
+pub(crate) const LIST_KEYS: &str = "x-kubernetes-list-map-keys";
 pub(crate) const MAP_TYPE: &str = "x-kubernetes-map-type";
 pub(crate) const RULES: &str = "x-kubernetes-validations";
 /// What every object of the API has, whatever its schema says.
@@ -24,6 +35,8 @@ const WEIGHT_MAX_BYTES: usize = weight::BYTES_MAX + (4 << 20);
 /// What is said of one value.
 #[derive(Debug, Default)]
 pub(crate) struct Node {
+    ty: Option<&'static str>,
+    demands: Box<[Demand]>,
     pub(super) nullable: bool,
     /// Whether fields that it does not name are kept.
     pub(super) preserves: bool,
@@ -44,25 +57,28 @@ pub(crate) struct Node {
 impl Node {
     /// Of whole objects.
     pub(crate) fn root(schema: &Value) -> Self {
-        Self { is_resource: true, ..Self::of(schema) }
+        Self { is_resource: true, ..Self::of(schema, &mut Patterns::default()) }
     }
 
     /// Of any value.
-    pub(crate) fn of(schema: &Value) -> Self {
+    pub(crate) fn of(schema: &Value, patterns: &mut Patterns) -> Self {
         let properties = schema["properties"].as_object().into_iter().flatten();
-        let mut properties: Box<[(Box<str>, Self)]> =
-            properties.map(|(name, schema)| (name.as_str().into(), Self::of(schema))).collect();
+        let mut properties: Box<[(Box<str>, Self)]> = properties
+            .map(|(name, schema)| (name.as_str().into(), Self::of(schema, patterns)))
+            .collect();
         properties.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let others = match &schema["additionalProperties"] {
             Value::Null => None,
             Value::Bool(_) => Some(Box::new(Self { nullable: true, ..Self::default() })),
-            schema => Some(Box::new(Self::of(schema))),
+            schema => Some(Box::new(Self::of(schema, patterns))),
         };
-        let items = schema.get("items").map(|schema| Box::new(Self::of(schema)));
+        let items = schema.get("items").map(|schema| Box::new(Self::of(schema, patterns)));
         let below = properties.iter().map(|(_, node)| node);
         let mut below = below.chain(others.as_deref()).chain(items.as_deref());
         let has_defaults = below.any(|node| node.has_defaults || node.default.is_some());
         Self {
+            ty: demands::type_of(schema),
+            demands: demands::of(schema, patterns),
             nullable: schema["nullable"] == true,
             preserves: schema[PRESERVE] == true,
             is_resource: schema[EMBEDDED] == true,
@@ -105,7 +121,8 @@ pub(super) fn settle_numbers(value: &mut Value) {
     }
 }
 
-fn plain(value: &Value) -> Value {
+/// A copy with such numbers.
+pub(crate) fn plain(value: &Value) -> Value {
     let mut value = value.clone();
     settle_numbers(&mut value);
     value

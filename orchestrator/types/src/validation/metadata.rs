@@ -75,6 +75,22 @@ pub(crate) fn update(report: &mut Report, new: &Value, old: &Value) {
     common(report, &path, metadata);
 }
 
+/// What an object says of itself that stands in an object of a custom kind. It needs no name.
+pub(crate) fn embedded(report: &mut Report, path: &Path<'_>, object: &Value) {
+    report.name(&path.child("kind"), &object["kind"], names::kind);
+    report.name(&path.child("apiVersion"), &object["apiVersion"], |version| {
+        let reason = format!("unexpected GroupVersion string: {version}");
+        if version.matches('/').count() > 1 { vec![reason] } else { Vec::new() }
+    });
+    let (path, metadata) = (path.child("metadata"), &object["metadata"]);
+    let (name, namespace) = (text(metadata, "name"), text(metadata, "namespace"));
+    report.reasons(&path.child("name"), name, names::path_segment(name));
+    if !namespace.is_empty() {
+        report.reasons(&path.child("namespace"), namespace, names::dns_label(namespace));
+    }
+    common(report, &path, metadata);
+}
+
 fn common(report: &mut Report, path: &Path<'_>, metadata: &Value) {
     labels(report, &path.child("labels"), &metadata["labels"]);
     annotations(report, &path.child("annotations"), metadata);

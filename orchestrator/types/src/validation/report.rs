@@ -78,6 +78,10 @@ impl Report {
         self.push(CauseReason::Invalid, path, with(&format!("Invalid value: {value}"), detail));
     }
 
+    pub(crate) fn mistyped(&mut self, path: &Path<'_>, value: &Value, detail: &str) {
+        self.push(CauseReason::TypeInvalid, path, with(&format!("Invalid value: {value}"), detail));
+    }
+
     pub(crate) fn duplicate(&mut self, path: &Path<'_>, value: impl Into<Value>) {
         let value: Value = value.into();
         self.push(CauseReason::Duplicate, path, format!("Duplicate value: {value}"));

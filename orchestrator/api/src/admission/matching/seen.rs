@@ -132,7 +132,7 @@ impl Seen {
             .object;
         decode::set_header(kind, &mut changed);
         if review.is_scale() {
-            changed = scale::put(object, &changed);
+            changed = scale::put(&review.resource.definition, object, &changed);
         } else if !travels(review) {
             let working = working(review.resource);
             if self.resource != working && self.resource.is_stored_form() {
@@ -209,7 +209,7 @@ fn kind_of<'a>(review: Review<'_>, resource: &'a Resource) -> &'a Kind {
 async fn show(review: Review<'_>, to: &Resource, object: Option<&Value>) -> Result<Value, Status> {
     let Some(object) = object else { return Ok(Value::Null) };
     if review.is_scale() {
-        return Ok(scale::of(object));
+        return Ok(scale::of(&review.resource.definition, object));
     }
     if travels(review) {
         return Ok(object.clone());

@@ -3,13 +3,17 @@
 //! `status.storedVersions` names every version that objects were ever written in. It grows by itself, and shrinks when somebody who has
 //! rewritten all objects says so.
 
+mod extensions;
+mod schema;
+mod validation;
+
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{child_mut, list_at, map_of};
 use crate::resource::{Definition, Deletion, Rules, Scope, Subresource};
 use crate::table::{self, Column, NAME};
-use crate::validation::text;
+use crate::validation::{Path, Report, text};
 use crate::{GroupResource, defaults};
 
 /// `customresourcedefinitions.apiextensions.k8s.io`
@@ -65,6 +69,19 @@ impl Rules for CustomResourceDefinition {
         note_stored_version(new);
     }
 
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        validation::validate(report, object, old);
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let status = Path::Root.child("status");
+        validation::kind_names(
+            report,
+            &status.child("acceptedNames"),
+            &object["status"]["acceptedNames"],
+        );
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![NAME, Column::new("date", "Created At", "When the definition was made.")]
     }
@@ -85,3 +102,6 @@ fn note_stored_version(object: &mut Value) {
         child_mut(map_of(object), "status").insert("storedVersions".to_owned(), stored.into());
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,239 @@
+//! JSONPath as columns use it: the first value that a path leads to.
+//!
+//! `.a.b`, `.a\.b`, `['a']`, `.*`, `..a`, `[0]`, `[-1]`, `[1:3]`, `[0,2]`, `[*]`, `[?(@.a)]`, and `[?(@.a == "b")]` with the six
+//! comparisons.
+
+use std::cmp::Ordering;
+
+use serde_json::Value;
+
+/// No path that people write has more; each is a level of recursion.
+const STEPS_MAX: usize = 32;
+/// So many values are looked at for one cell. Paths with several `..` would look at each again and again.
+const VISITS_MAX: usize = 100_000;
+/// Each with the orders for which it holds; those that begin with another come first.
+const COMPARISONS: [(&str, &[Ordering]); 6] = [
+    ("==", &[Ordering::Equal]),
+    ("!=", &[Ordering::Less, Ordering::Greater]),
+    ("<=", &[Ordering::Less, Ordering::Equal]),
+    (">=", &[Ordering::Greater, Ordering::Equal]),
+    ("<", &[Ordering::Less]),
+    (">", &[Ordering::Greater]),
+];
+
+#[derive(Debug)]
+pub(super) struct JsonPath(Vec<Step>);
+
+#[derive(Debug)]
+enum Step {
+    Field(String),
+    /// Each item, or each value of a map.
+    Each,
+    /// The value itself, and all in it.
+    Anywhere,
+    Index(i64),
+    Slice(i64, Option<i64>),
+    Union(Vec<Step>),
+    /// The items that have something at a path, which compares so with a value.
+    Filter(JsonPath, Option<(&'static [Ordering], Value)>),
+}
+
+impl JsonPath {
+    /// `None` if it is none.
+    pub(super) fn parse(mut rest: &str) -> Option<Self> {
+        let mut steps = Vec::new();
+        while !rest.is_empty() && steps.len() < STEPS_MAX {
+            if rest.starts_with("..") {
+                steps.push(Step::Anywhere);
+                rest = &rest[1..];
+            }
+            if let Some(behind) = rest.strip_prefix("[?(") {
+                let (condition, behind) = split(behind, ")]")?;
+                steps.push(filter(condition)?);
+                rest = behind;
+            } else if let Some(behind) = rest.strip_prefix('[') {
+                let (inner, behind) = split(behind, "]")?;
+                steps.push(union(inner)?);
+                rest = behind;
+            } else {
+                rest = rest.strip_prefix('.')?;
+                steps.extend(field(&mut rest));
+            }
+        }
+        rest.is_empty().then_some(Self(steps))
+    }
+
+    pub(super) fn first<'a>(&self, object: &'a Value) -> Option<&'a Value> {
+        follow(&self.0, object, &mut 0)
+    }
+}
+
+/// What stands before and behind the first such mark that is not in quotes.
+fn split<'a>(text: &'a str, mark: &str) -> Option<(&'a str, &'a str)> {
+    let mut quote = None;
+    for (at, letter) in text.char_indices() {
+        match (quote, letter) {
+            (None, _) if text[at..].starts_with(mark) => {
+                return Some((&text[..at], &text[at + mark.len()..]));
+            }
+            (None, '"' | '\'') => quote = Some(letter),
+            (Some(open), _) if open == letter => quote = None,
+            _ => {}
+        }
+    }
+    None
+}
+
+fn field(rest: &mut &str) -> Option<Step> {
+    let (mut name, mut letters) = (String::new(), rest.chars());
+    while let Some(letter) = letters.next().filter(|it| !matches!(it, '.' | '[')) {
+        name.extend(if letter == '\\' { letters.next() } else { Some(letter) });
+        *rest = letters.as_str();
+    }
+    match name.trim() {
+        "" => None,
+        "*" => Some(Step::Each),
+        name => Some(Step::Field(name.to_owned())),
+    }
+}
+
+fn unquoted(text: &str) -> Option<&str> {
+    ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
+}
+
+fn union(mut rest: &str) -> Option<Step> {
+    let mut steps = Vec::new();
+    while let Some((one, behind)) = split(rest, ",") {
+        steps.push(choice(one.trim())?);
+        rest = behind;
+    }
+    steps.push(choice(rest.trim())?);
+    (steps.len() <= STEPS_MAX).then_some(Step::Union(steps))
+}
+
+fn choice(text: &str) -> Option<Step> {
+    if let Some(name) = unquoted(text) {
+        return Some(Step::Field(name.replace("\\.", ".")));
+    }
+    let bound = |text: &str| if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) };
+    match text.split_once(':') {
+        None if text == "*" => Some(Step::Each),
+        None => text.parse().ok().map(Step::Index),
+        Some((from, to)) => Some(Step::Slice(bound(from)?.unwrap_or(0), bound(to)?)),
+    }
+}
+
+/// A filter ends at the first `)]`, so none stands in another.
+fn filter(condition: &str) -> Option<Step> {
+    let path = |text: &str| JsonPath::parse(text.trim().strip_prefix('@')?);
+    let found =
+        COMPARISONS.iter().find_map(|(sign, orders)| Some((split(condition, sign)?, *orders)));
+    let Some(((left, right), orders)) = found else {
+        return Some(Step::Filter(path(condition)?, None));
+    };
+    let right = unquoted(right.trim()).map(Value::from).or_else(|| right.parse().ok())?;
+    Some(Step::Filter(path(left)?, Some((orders, right))))
+}
+
+fn follow<'a>(steps: &[Step], value: &'a Value, visits: &mut usize) -> Option<&'a Value> {
+    match steps.split_first() {
+        None => Some(value),
+        Some((step, rest)) => take(step, rest, value, visits),
+    }
+}
+
+fn take<'a>(step: &Step, rest: &[Step], value: &'a Value, visits: &mut usize) -> Option<&'a Value> {
+    let items = value.as_array().map_or(&[][..], Vec::as_slice);
+    let entries = value.as_object();
+    *visits += 1;
+    if !matches!(step, Step::Field(_) | Step::Index(_) | Step::Union(_)) {
+        *visits += items.len() + entries.map_or(0, serde_json::Map::len);
+    }
+    if *visits > VISITS_MAX {
+        return None;
+    }
+    let mut all = items.iter().chain(entries.into_iter().flat_map(|map| map.values()));
+    let place = |at: i64| usize::try_from(if at < 0 { at + items.len() as i64 } else { at }).ok();
+    match step {
+        Step::Field(name) => follow(rest, value.get(name)?, visits),
+        Step::Index(at) => follow(rest, items.get(place(*at)?)?, visits),
+        Step::Each => all.find_map(|item| follow(rest, item, visits)),
+        Step::Anywhere => follow(rest, value, visits)
+            .or_else(|| all.find_map(|item| take(step, rest, item, visits))),
+        Step::Slice(from, to) => {
+            let items = items.get(place(*from)?..to.map_or(Some(items.len()), place)?)?;
+            items.iter().find_map(|item| follow(rest, item, visits))
+        }
+        Step::Union(steps) => steps.iter().find_map(|step| take(step, rest, value, visits)),
+        Step::Filter(path, wanted) => items.iter().find_map(|item| {
+            let found = follow(&path.0, item, visits)?;
+            let holds = wanted.as_ref().is_none_or(|(orders, other)| {
+                compare(found, other).is_some_and(|order| orders.contains(&order))
+            });
+            holds.then(|| follow(rest, item, visits))?
+        }),
+    }
+}
+
+fn compare(a: &Value, b: &Value) -> Option<Ordering> {
+    match (a, b) {
+        (Value::String(a), Value::String(b)) => Some(a.cmp(b)),
+        (Value::Bool(a), Value::Bool(b)) => Some(a.cmp(b)),
+        _ => a.as_f64()?.partial_cmp(&b.as_f64()?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::JsonPath;
+
+    fn object() -> Value {
+        json!({"labels": {"a.b/c": "d"}, "list": [
+            {"type": "A", "n": 1}, {"type": "Ready)]", "n": 2, "on": true}, {"type": "Ready", "n": 3},
+        ]})
+    }
+
+    #[test]
+    fn a_path_leads_to_its_first_value() {
+        for (path, expected) in [
+            (r".labels.a\.b/c", json!("d")),
+            (".labels['a.b/c']", json!("d")),
+            (".labels.*", json!("d")),
+            (".list[1].n", json!(2)),
+            (".list[-1].n", json!(3)),
+            (".list[-1:].n", json!(3)),
+            (".list[7, 2].n", json!(3)),
+            (".list[*].on", json!(true)),
+            ("..on", json!(true)),
+            (r#".list[?(@.type=="Ready")].n"#, json!(3)),
+            (".list[?(@.type == 'Ready)]')].n", json!(2)),
+            (".list[?(@.type != 'A')].n", json!(2)),
+            (".list[?(@.n >= 3)].type", json!("Ready")),
+            (".list[?(@.on==true)].n", json!(2)),
+            (".list[?(@.on)].n", json!(2)),
+            (".list[3]", Value::Null),
+            (".labels.none.deeper", Value::Null),
+        ] {
+            let parsed = JsonPath::parse(path).unwrap_or_else(|| panic!("{path}"));
+            assert_eq!(parsed.first(&object()).unwrap_or(&Value::Null), &expected, "{path}");
+        }
+        assert!([".a[", ".a[b]", ".a[?(b)]", "a"].iter().all(|it| JsonPath::parse(it).is_none()));
+    }
+
+    #[test]
+    fn a_path_that_would_search_for_ever_finds_nothing() {
+        let deep = (0..60).fold(json!(1), |inner, _| json!({"a": inner}));
+        let path = JsonPath::parse(&format!("{}.b", "..a".repeat(15))).expect("a path");
+        assert_eq!(path.first(&deep), None);
+    }
+
+    proptest! {
+        #[test]
+        fn no_path_makes_it_panic(path in r#"(\.list|\[\?\(@|\)\]|[.\[\]*:,'"\\ä=<1-]){0,12}"#) {
+            let _ = JsonPath::parse(&path).map(|path| path.first(&object()).cloned());
+        }
+    }
+}

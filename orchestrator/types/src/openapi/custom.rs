@@ -1,0 +1,84 @@
+//! The schema of a custom kind as it is published: as it was given, with what every object has.
+
+use serde_json::{Map, Value, json};
+
+use super::{METADATA, REFERENCE};
+use crate::object::child_mut;
+use crate::schema::structural::{EMBEDDED, INT_OR_STRING, PRESERVE, walk_mut};
+
+/// For OpenAPI v3.
+pub(super) fn newer(mut schema: Value) -> Value {
+    let metadata = json!({"allOf": [{"$ref": format!("{REFERENCE}{METADATA}")}]});
+    walk_mut(&mut schema, &mut |schema| {
+        if is(schema, INT_OR_STRING) && !schema.contains_key("allOf") {
+            schema
+                .entry("anyOf")
+                .or_insert_with(|| json!([{"type": "integer"}, {"type": "string"}]));
+        }
+    });
+    add_heads(&mut schema, &metadata, |_| true);
+    schema
+}
+
+/// For OpenAPI v2. Clients that check objects by it must refuse none that the server takes, so what it cannot say is left open.
+pub(super) fn older(mut schema: Value) -> Value {
+    if !schema.is_object() || schema[PRESERVE] == true {
+        return json!({"type": "object"});
+    }
+    walk_mut(&mut schema, &mut |schema| {
+        let nullable = |name: &Value| {
+            let property = name.as_str().and_then(|name| schema.get("properties")?.get(name));
+            let property = property.or(schema.get("additionalProperties"));
+            property.is_some_and(|property| property["nullable"] == true)
+        };
+        let required = schema.get("required").and_then(Value::as_array).into_iter().flatten();
+        let required: Vec<Value> = required.filter(|name| !nullable(name)).cloned().collect();
+        if is(schema, "nullable") || is(schema, PRESERVE) {
+            remove(schema, &["type", "items", "properties"]);
+        }
+        remove(schema, &["allOf", "anyOf", "oneOf", "not", "nullable", "default", "required"]);
+        if !required.is_empty() {
+            schema.insert("required".to_owned(), required.into());
+        }
+    });
+    let metadata = json!({"$ref": format!("#/definitions/{METADATA}")});
+    add_heads(&mut schema, &metadata, |schema| schema.contains_key("type"));
+    schema
+}
+
+/// Gives the whole object its first three fields, and those objects in it of which `has_fields` says so.
+fn add_heads(schema: &mut Value, metadata: &Value, has_fields: fn(&Map<String, Value>) -> bool) {
+    let mut is_root = true;
+    walk_mut(schema, &mut |schema| {
+        if is_root || is(schema, EMBEDDED) && has_fields(schema) {
+            let properties = child_mut(schema, "properties");
+            let mut metadata = metadata.clone();
+            metadata["description"] = "Standard object's metadata.".into();
+            properties.insert("metadata".to_owned(), metadata);
+            for (name, description) in [
+                ("apiVersion", "APIVersion defines the versioned schema of this representation."),
+                ("kind", "Kind is what this object is."),
+            ] {
+                properties
+                    .insert(name.to_owned(), json!({"type": "string", "description": description}));
+            }
+        }
+        if !is_root && is(schema, EMBEDDED) && has_fields(schema) {
+            let required = schema.entry("required").or_insert_with(|| json!([]));
+            for name in ["kind", "apiVersion"].map(Value::from) {
+                if let Some(required) = required.as_array_mut().filter(|it| !it.contains(&name)) {
+                    required.push(name);
+                }
+            }
+        }
+        is_root = false;
+    });
+}
+
+fn is(schema: &Map<String, Value>, mark: &str) -> bool {
+    schema.get(mark).is_some_and(|value| *value == true)
+}
+
+fn remove(schema: &mut Map<String, Value>, words: &[&str]) {
+    schema.retain(|word, _| !words.contains(&word.as_str()));
+}

@@ -1,0 +1,103 @@
+//! What a schema asks of a value.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::formats::{self, Test};
+use super::pattern::{Pattern, Patterns};
+use super::{INT_OR_STRING, LIST_KEYS, LIST_TYPE, Node, plain};
+use crate::validation::{items, text};
+
+/// The types of OpenAPI.
+pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
+/// As messages call it.
+pub(super) const INTEGER_OR_STRING: &str = "integer,string";
+
+/// One keyword. It says nothing of values of another type than its own.
+#[derive(Debug)]
+pub(super) enum Demand {
+    Enum(Box<[Value]>),
+    Format(Box<str>, Test),
+    Pattern(Arc<Pattern>),
+    Int32,
+    /// With whether the bound itself is outside.
+    Minimum(f64, bool),
+    Maximum(f64, bool),
+    MultipleOf(f64),
+    AtLeast(Counted, usize),
+    AtMost(Counted, usize),
+    Required(Box<[Box<str>]>),
+    /// No fields but those that are named.
+    Closed,
+    /// No two items are the same in these fields; without any, as a whole.
+    Unique(Box<[Box<str>]>),
+    AllOf(Box<[Node]>),
+    AnyOf(Box<[Node]>),
+    OneOf(Box<[Node]>),
+    Not(Box<Node>),
+}
+
+/// What there can be too much of.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Counted {
+    Length,
+    Items,
+    Properties,
+}
+
+impl Counted {
+    pub(super) fn of(self, value: &Value) -> Option<usize> {
+        match (self, value) {
+            (Self::Length, Value::String(text)) => Some(text.chars().count()),
+            (Self::Items, Value::Array(items)) => Some(items.len()),
+            (Self::Properties, Value::Object(map)) => Some(map.len()),
+            _ => None,
+        }
+    }
+}
+
+/// The type that a schema asks for, if it does.
+pub(super) fn type_of(schema: &Value) -> Option<&'static str> {
+    if schema[INT_OR_STRING] == true {
+        return Some(INTEGER_OR_STRING);
+    }
+    TYPES.into_iter().find(|name| schema["type"] == *name)
+}
+
+/// All else.
+pub(super) fn of(schema: &Value, patterns: &mut Patterns) -> Box<[Demand]> {
+    let words = schema.as_object().into_iter().flatten();
+    words.filter_map(|(word, value)| demand(schema, word, value, patterns)).collect()
+}
+
+fn demand(schema: &Value, word: &str, value: &Value, patterns: &mut Patterns) -> Option<Demand> {
+    let count = || value.as_i64().map(|count| usize::try_from(count).unwrap_or(0));
+    let names =
+        |word| items(schema, word).iter().filter_map(Value::as_str).map(Box::from).collect();
+    let list = value.as_array().filter(|list| !list.is_empty());
+    let mut nodes = || list.map(|list| list.iter().map(|it| Node::of(it, patterns)).collect());
+    Some(match word {
+        "enum" => Demand::Enum(list?.iter().map(plain).collect()),
+        "format" if value == "int32" && text(schema, "type") == "integer" => Demand::Int32,
+        "format" => Demand::Format(value.as_str()?.into(), formats::test_of(value.as_str()?)?),
+        "minimum" => Demand::Minimum(value.as_f64()?, schema["exclusiveMinimum"] == true),
+        "maximum" => Demand::Maximum(value.as_f64()?, schema["exclusiveMaximum"] == true),
+        "multipleOf" => Demand::MultipleOf(value.as_f64()?),
+        "minLength" => Demand::AtLeast(Counted::Length, count()?),
+        "maxLength" => Demand::AtMost(Counted::Length, count()?),
+        "minItems" => Demand::AtLeast(Counted::Items, count()?),
+        "maxItems" => Demand::AtMost(Counted::Items, count()?),
+        "minProperties" => Demand::AtLeast(Counted::Properties, count()?),
+        "maxProperties" => Demand::AtMost(Counted::Properties, count()?),
+        "required" => Demand::Required(names("required")),
+        "additionalProperties" if *value == false => Demand::Closed,
+        LIST_TYPE if value == "set" || value == "map" => Demand::Unique(names(LIST_KEYS)),
+        "allOf" => Demand::AllOf(nodes()?),
+        "anyOf" => Demand::AnyOf(nodes()?),
+        "oneOf" => Demand::OneOf(nodes()?),
+        "not" => Demand::Not(Box::new(Node::of(value, patterns))),
+        "pattern" => Demand::Pattern(patterns.get(value.as_str()?)),
+        _ => return None,
+    })
+}

@@ -1,0 +1,268 @@
+//! The formats of texts that Kubernetes checks. Any other format is only a word in the documents.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::civil::Date;
+
+use crate::names;
+
+/// Whether a text has the format.
+pub(super) type Test = fn(&str) -> bool;
+
+/// The test of a format; dashes in its name say nothing.
+pub(super) fn test_of(format: &str) -> Option<Test> {
+    Some(match format.replace('-', "").as_str() {
+        "bsonobjectid" => |text| fits(text, &"x".repeat(24)),
+        "byte" => |text| STANDARD.decode(text).is_ok(),
+        "cidr" => cidr,
+        "creditcard" => credit_card,
+        "date" => date,
+        "datetime" => date_time,
+        "duration" => duration,
+        "email" => email,
+        "hexcolor" => |text| {
+            let digits = text.strip_prefix('#').unwrap_or(text);
+            fits(digits, "xxx") || fits(digits, "xxxxxx")
+        },
+        "hostname" => host_name,
+        "ipv4" => |text| text.contains('.') && address(text).is_some(),
+        "ipv6" => |text| text.parse::<Ipv6Addr>().is_ok(),
+        "isbn" => |text| isbn10(text) || isbn13(text),
+        "isbn10" => isbn10,
+        "isbn13" => isbn13,
+        "k8slongname" => |text| names::dns_subdomain(text).is_empty(),
+        "k8sshortname" => |text| names::dns_label(text).is_empty(),
+        "mac" => mac,
+        "rgbcolor" => rgb_color,
+        "ssn" => |text| fits(&text.replace(' ', "-"), "999-99-9999"),
+        "uri" => uri,
+        "uuid" => |text| uuid(text, "xxxxxxxx"),
+        "uuid3" => |text| uuid(text, "3xxxxxxx"),
+        "uuid4" => |text| uuid(text, "4xxxvxxx"),
+        "uuid5" => |text| uuid(text, "5xxxvxxx"),
+        _ => return None,
+    })
+}
+
+/// Whether a text looks like this: `9` is a digit, `x` one of sixteen, `v` the variant of a UUID.
+fn fits(text: &str, form: &str) -> bool {
+    let fits = |(byte, form): (u8, u8)| match form {
+        b'9' => byte.is_ascii_digit(),
+        b'x' => byte.is_ascii_hexdigit(),
+        b'v' => b"89abAB".contains(&byte),
+        same => byte == same,
+    };
+    text.len() == form.len() && text.bytes().zip(form.bytes()).all(fits)
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Each dash may be left out. `middle` is the form of the third and the fourth group.
+fn uuid(text: &str, middle: &str) -> bool {
+    let rest = text.split_at_checked(8).filter(|it| fits(it.0, "xxxxxxxx")).map(|it| it.1);
+    let group = |rest: Option<&'_ str>, form: &str| -> Option<usize> {
+        let rest = rest?;
+        let (group, behind) =
+            rest.strip_prefix('-').unwrap_or(rest).split_at_checked(form.len())?;
+        fits(group, form).then_some(behind.len())
+    };
+    let forms = ["xxxx", &middle[..4], &middle[4..], "xxxxxxxxxxxx"];
+    forms.iter().fold(rest, |rest, form| Some(&text[text.len() - group(rest, form)?..])) == Some("")
+}
+
+/// Kubernetes still takes zeros in front of the numbers of an IPv4 address here.
+fn address(text: &str) -> Option<IpAddr> {
+    if text.contains(':') {
+        return text.parse().ok();
+    }
+    let number = |text: &str| text.parse().ok().filter(|_| is_number(text));
+    let numbers: Vec<u8> = text.split('.').map(number).collect::<Option<_>>()?;
+    Some(Ipv4Addr::from(<[u8; 4]>::try_from(numbers).ok()?).into())
+}
+
+fn cidr(text: &str) -> bool {
+    let Some((first, prefix)) = text.split_once('/').filter(|it| is_number(it.1)) else {
+        return false;
+    };
+    let bits = address(first).map(|first| if first.is_ipv4() { 32 } else { 128 });
+    bits.is_some_and(|bits| prefix.parse().is_ok_and(|prefix: u8| prefix <= bits))
+}
+
+fn mac(text: &str) -> bool {
+    [(':', "xx"), ('-', "xx"), ('.', "xxxx")].into_iter().any(|(between, form)| {
+        let digits = text.split(between).count() * form.len();
+        [12, 16, 40].contains(&digits) && text.split(between).all(|group| fits(group, form))
+    })
+}
+
+fn host_name(text: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.chars().all(|it| it.is_alphanumeric() || it == '-')
+    };
+    let is_top = |(_, top): (&str, &str)| top.len() > 1 && top.chars().all(char::is_alphabetic);
+    text.len() <= 255 && text.split('.').all(is_label) && text.rsplit_once('.').is_none_or(is_top)
+}
+
+/// `a@b`, or `Somebody <a@b>`.
+fn email(text: &str) -> bool {
+    let text = text.trim();
+    let named = text.strip_suffix('>').and_then(|text| text.rsplit_once('<'));
+    let Some((who, host)) = named.map_or(text, |it| it.1).rsplit_once('@') else { return false };
+    let is_plain = |it: char| !it.is_control() && !" ()<>[]:;@\\,\"".contains(it);
+    let is_dotted =
+        |text: &str| text.split('.').all(|it| !it.is_empty() && it.chars().all(is_plain));
+    let is_quoted = who.len() > 2 && who.starts_with('"') && who.ends_with('"');
+    (is_quoted || is_dotted(who)) && is_dotted(host)
+}
+
+/// What can stand in a request: it has a scheme, or is a path from the root.
+fn uri(text: &str) -> bool {
+    let is_scheme = |scheme: &str| {
+        scheme.starts_with(|it: char| it.is_ascii_alphabetic())
+            && scheme.chars().all(|it| it.is_ascii_alphanumeric() || "+-.".contains(it))
+    };
+    let behind_scheme = text.split_once(':').filter(|it| is_scheme(it.0)).map(|it| it.1);
+    let authority =
+        behind_scheme.and_then(|rest| rest.strip_prefix("//")?.split(['/', '?']).next());
+    let host = authority.and_then(|it| it.rsplit('@').next()).unwrap_or_default();
+    let port = host.rsplit(']').next().and_then(|it| it.rsplit_once(':')).map_or("", |it| it.1);
+    let mut escapes = text.split('?').next().unwrap_or_default().split('%').skip(1);
+    (behind_scheme.is_some() || text.starts_with('/') || text == "*")
+        && !text.contains(|it: char| it.is_ascii_control())
+        && !host.contains([' ', '\\', '^', '`', '{', '|', '}'])
+        && (port.is_empty() || is_number(port))
+        && escapes.all(|rest| rest.get(..2).is_some_and(|digits| fits(digits, "xx")))
+}
+
+fn date(text: &str) -> bool {
+    fits(text, "9999-99-99") && text.parse::<Date>().is_ok()
+}
+
+fn date_time(text: &str) -> bool {
+    let Some((day, time)) = text.split_once(['T', 't']) else { return false };
+    let Some((time, mut zone)) = time.split_at_checked(8) else { return false };
+    if let Some(fraction) = zone.strip_prefix('.') {
+        zone = fraction.trim_start_matches(|it: char| it.is_ascii_digit());
+        if zone.len() == fraction.len() {
+            return false;
+        }
+    }
+    date(day)
+        && fits(time, "99:99:99")
+        && time.split(':').zip(["23", "59", "59"]).all(|(number, most)| number <= most)
+        && ["Z", "z", "+99:99", "-99:99"].iter().any(|form| fits(zone, form))
+}
+
+/// `1h30m` or `22 seconds`: it is enough that some number has a unit of time behind it.
+fn duration(text: &str) -> bool {
+    const SHORT: [&str; 11] = ["ns", "us", "µs", "μs", "ms", "s", "m", "h", "hr", "d", "w"];
+    const LONG: [&str; 9] = ["nano", "micro", "milli", "sec", "min", "hour", "day", "wk", "week"];
+    let has_unit = |behind: &str| {
+        let word = behind.trim_start().split(|it: char| !it.is_alphabetic()).next();
+        let word = word.unwrap_or_default().to_lowercase();
+        SHORT.contains(&word.as_str()) || LONG.iter().any(|unit| word.starts_with(unit))
+    };
+    text == "0" || text.split(|it: char| it.is_ascii_digit()).skip(1).any(has_unit)
+}
+
+fn rgb_color(text: &str) -> bool {
+    let Some(inner) = text.strip_prefix("rgb(").and_then(|it| it.strip_suffix(')')) else {
+        return false;
+    };
+    let is_part =
+        |part: &str| part.trim().parse().is_ok_and(|it: u8| it.to_string() == part.trim());
+    inner.split(',').count() == 3 && inner.split(',').all(is_part)
+}
+
+/// The digits of a number that people write in groups; an `X` at the end is ten.
+fn digits(text: &str) -> Vec<u32> {
+    let letters = text.chars().filter(|it| !matches!(it, ' ' | '-'));
+    let digit = |it: char| {
+        it.to_digit(10).or((it == 'X' && text.find('X') == Some(text.len() - 1)).then_some(10))
+    };
+    letters.take(20).map(digit).collect::<Option<_>>().unwrap_or_default()
+}
+
+fn isbn10(text: &str) -> bool {
+    let digits = digits(text);
+    let sum: u32 = digits.iter().zip(1..).map(|(digit, place)| digit * place).sum();
+    digits.len() == 10 && sum.is_multiple_of(11)
+}
+
+fn isbn13(text: &str) -> bool {
+    let digits = digits(text);
+    let sum: u32 = digits.iter().zip([1, 3].iter().cycle()).map(|(it, weight)| it * weight).sum();
+    digits.len() == 13 && !digits.contains(&10) && sum.is_multiple_of(10)
+}
+
+fn credit_card(text: &str) -> bool {
+    let digits = digits(text);
+    let weighed = digits.iter().rev().zip([1, 2].iter().cycle()).map(|(it, weight)| it * weight);
+    let sum: u32 = weighed.map(|it| it / 10 + it % 10).sum();
+    (13..=16).contains(&digits.len()) && !digits.contains(&10) && sum.is_multiple_of(10)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::test_of;
+
+    /// A format, texts that have it, and texts that do not; `|` is between them.
+    const CASES: [(&str, &str, &str); 21] = [
+        ("bsonobjectid", "507f1f77bcf86cd799439011", "507f1f77bcf86cd79943901"),
+        ("byte", "YQ==|", "YQ|ä"),
+        ("cidr", "10.0.0.1/8|fe80::/64", "10.0.0.0|10.0.0.0/33|10.0.0.0/+8"),
+        ("creditcard", "4111 1111 1111 1111", "4111 1111 1111 1112"),
+        ("date", "2024-02-29", "2023-02-29|20240229"),
+        (
+            "date-time",
+            "2014-12-15T19:30:20Z|2014-12-15t19:30:20.5+01:00",
+            "2014-12-15T24:00:00Z|2014-12-15T19:30:20",
+        ),
+        ("duration", "1h30m|1.5s|22 ns|3 days|0", "1|soon|3 apples"),
+        ("email", "a.b@example.org|A B <a@b>", "a|a b@c|a@"),
+        ("hexcolor", "#fff|00FF00", "#ffff"),
+        ("hostname", "a|a-1.example.org", "-a|a..b|a_b|10.0.0.1"),
+        ("ipv4", "10.0.0.1|010.0.0.1", "10.0.0|::1|256.0.0.1"),
+        ("ipv6", "::1", "10.0.0.1|:::"),
+        ("isbn", "0321751043|978-0321751041|080442957X", "0321751044|978-0321751042"),
+        ("k8s-long-name", "a.b", "A"),
+        ("k8s-short-name", "a-b", "a.b"),
+        ("mac", "00:00:5e:00:53:01|0000.5e00.5301", "00:00:5e:00:53|00:00-5e:00:53:01"),
+        ("rgbcolor", "rgb(0, 10,255)", "rgb(0,0,256)|rgb(0,0)"),
+        ("ssn", "111-22-3333", "111-22-333"),
+        ("uri", "https://a@[::1]:1/b%20?c=%|/a|urn:a", "a/b||http://a b/|http://a:b|/%zz"),
+        (
+            "uuid",
+            "a8098c1a-f86e-11da-bd1a-00112444be1e|A8098C1AF86E11DABD1A00112444BE1E",
+            "a8098c1a-f86e-11da-bd1a",
+        ),
+        ("uuid4", "025b0d74-00a2-4048-bf57-227c5111bb34", "a8098c1a-f86e-11da-bd1a-00112444be1e"),
+    ];
+
+    #[test]
+    fn formats_take_their_texts_and_no_others() {
+        for (format, good, bad) in CASES {
+            let test = test_of(format).expect("a format");
+            good.split('|').for_each(|text| assert!(test(text), "{text:?} is a {format}"));
+            bad.split('|').for_each(|text| assert!(!test(text), "{text:?} is no {format}"));
+        }
+        assert!(test_of("password").is_none() && test_of("color").is_none());
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_makes_a_test_panic(text in "[0-9aäXTZ:./%@ -]{0,40}") {
+            for (format, ..) in CASES {
+                test_of(format).expect("a format")(&text);
+            }
+        }
+    }
+}
