@@ -24,7 +24,7 @@ const CHANGES: usize = 100;
 /// No answer is waited for longer.
 const LIMIT: Duration = Duration::from_secs(30);
 /// Where the many are made, and where the five hundred are that are listed.
-const MANY: &str = "/api/v1/namespaces/default/configmaps";
+pub(crate) const MANY: &str = "/api/v1/namespaces/default/configmaps";
 const LISTED: &str = "/api/v1/namespaces/kube-public/configmaps";
 
 /// What [`round`] gives, and with how many digits it is told.
@@ -74,7 +74,7 @@ fn round(program: &Path, folder: &Path) -> anyhow::Result<[f64; ROWS.len()]> {
     Ok([alone, together, gets, lists, median(&seen), quantile(&seen, 0.99), resident(&server)?])
 }
 
-fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Https)> {
+pub(crate) fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Https)> {
     let _ = std::fs::remove_dir_all(folder);
     let mut command = Command::new(program);
     command.arg("0").arg(folder).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -96,12 +96,12 @@ fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Https)> {
     Ok((server, api))
 }
 
-fn config_map(name: &str) -> Value {
+pub(crate) fn config_map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"text": "x".repeat(500)}})
 }
 
 /// Answers a second, when so many clients share so many requests: method, path and body by its number.
-fn rate(
+pub(crate) fn rate(
     api: &Https,
     clients: usize,
     requests: usize,
@@ -151,7 +151,7 @@ fn watch(api: &Https) -> anyhow::Result<Vec<f64>> {
     Ok(delays)
 }
 
-fn resident(server: &Child) -> anyhow::Result<f64> {
+pub(crate) fn resident(server: &Child) -> anyhow::Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.id()))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix(" kB"));
     Ok(line.context("no VmRSS")?.trim().parse::<f64>()? / 1024.0)

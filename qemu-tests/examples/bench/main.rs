@@ -8,6 +8,7 @@
 mod api;
 mod boot;
 mod containers;
+mod custom;
 mod etcd;
 mod figures;
 mod forming;
@@ -33,13 +34,14 @@ use podium_qemu_tests::{Cluster, ClusterOptions, page};
 type Part = fn(&mut Bench) -> anyhow::Result<String>;
 
 /// In the order of the page.
-const PARTS: [(&str, Part); 10] = [
+const PARTS: [(&str, Part); 11] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", guest::measure),
     ("containers", containers::measure),
     ("store", store::measure),
     ("api", api::measure),
+    ("custom", custom::measure),
     ("forming", forming::measure),
     ("losses", losses::measure),
     ("throughput", throughput::measure),

@@ -34,7 +34,7 @@ struct Campaign {
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 21] = [
+const CAMPAIGNS: [Campaign; 22] = [
     Campaign {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -153,6 +153,13 @@ const CAMPAIGNS: [Campaign; 21] = [
         round: 1,
         share: 1,
         program: Program::Example("operators"),
+    },
+    Campaign {
+        name: "extensions",
+        case: "an operator with a kind of two versions and three webhooks, while it renews its certificate, is upgraded, and the cluster is",
+        round: 1,
+        share: 1,
+        program: Program::Example("extensions"),
     },
     Campaign {
         name: "autoscaling",

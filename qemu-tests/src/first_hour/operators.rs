@@ -1,5 +1,4 @@
-//! Operators that are made with the frameworks that people use, as container images. Both do the same: for each ConfigMap of their
-//! namespace that has a `wish`, they keep its annotation `granted` equal to that.
+//! Operators that are made with the frameworks that people use, as container images.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +8,8 @@ use super::language::{fetch, made_with_kube, wheel};
 use crate::debian;
 use crate::registry::content::{self, Image};
 
-/// `kopf` and `kube`. Each is started as `/operator NAMESPACE`.
+/// `kopf` and `kube`. Each is started as `/operator NAMESPACE`, and for each ConfigMap there that has a `wish` keeps its annotation
+/// `granted` equal to that.
 ///
 /// # Errors
 /// A framework cannot be had.
@@ -28,4 +28,13 @@ pub fn operators(cache: &Path) -> anyhow::Result<[Image; 2]> {
     let kube = content::labelled(cache, "library/kube", "kube")?
         .with("operator", &made_with_kube(cache, "operator")?)?;
     Ok([kopf, kube])
+}
+
+/// `kettles`, which brings a kind of its own and webhooks: `kube/src/bin/kettles`. It is started as `/operator VERSION`.
+///
+/// # Errors
+/// It cannot be built.
+pub fn kettles(cache: &Path) -> anyhow::Result<Image> {
+    content::labelled(cache, "library/kettles", "kettles")?
+        .with("operator", &made_with_kube(cache, "kettles")?)
 }
