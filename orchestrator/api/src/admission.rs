@@ -4,6 +4,7 @@
 //! Validation by the rules of a kind comes between the two lists; it belongs to `podium-types`.
 
 mod certificates;
+mod custom_rules;
 mod daemons_first;
 mod escalation;
 mod event_times;
@@ -40,6 +41,7 @@ pub(crate) use exempt::is_exempt;
 use matching::Rounds;
 
 pub use certificates::CertificateRequests;
+pub use custom_rules::CustomRules;
 pub use daemons_first::DaemonsFirst;
 pub use escalation::NoEscalation;
 pub use event_times::EventTimes;
@@ -244,6 +246,7 @@ impl Admission {
                 Arc::new(CertificateRequests),
             ],
             validating: vec![
+                Arc::new(CustomRules),
                 Arc::new(NodeRestriction),
                 Arc::new(NodeLimits::default()),
                 Arc::new(NoEscalation::default()),

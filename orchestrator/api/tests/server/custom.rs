@@ -220,3 +220,45 @@ async fn discovery_has_all_kinds_in_both_forms_and_the_best_version_first() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_are_checked_when_they_are_written_and_one_that_never_ends_fails_its_own_request() {
+    let server = server().await;
+    let ruled = |rules: &[&str]| {
+        let numbers = json!({"type": "array", "items": {"type": "integer"}});
+        let mut version =
+            version("v1beta1", true, &json!({"size": {"type": "integer"}, "many": numbers}));
+        let rules: Vec<_> = rules.iter().map(|rule| json!({"rule": rule})).collect();
+        version["schema"]["openAPIV3Schema"]["properties"]["spec"]["x-kubernetes-validations"] =
+            json!(rules);
+        let mut definition = gadget();
+        definition["spec"]["versions"] = json!([version]);
+        definition
+    };
+    let refusal = async |method, path: &str, object: Value| {
+        let (code, _, text) = server.call(method, path, &[], &object.to_string()).await;
+        assert_eq!(code, 422, "{text}");
+        parsed(&text)["message"].as_str().expect("a message").to_owned()
+    };
+    let why = refusal("POST", DEFINITIONS, ruled(&["true", "self.size >"])).await;
+    assert!(
+        why.contains("x-kubernetes-validations[1].rule") && why.contains("compilation failed"),
+        "{why}"
+    );
+
+    let endless = "!has(self.many) || self.many.all(a, self.many.all(b, self.many.all(c, self.many.all(d, a + b + c + d >= 0))))";
+    server
+        .create(DEFINITIONS, &ruled(&["self.size < 10", "self.size >= oldSelf.size", endless]))
+        .await;
+    let of = |spec| json!({"metadata": {"name": "g"}, "spec": spec});
+    let why = refusal("POST", GADGETS, of(json!({"size": 10}))).await;
+    assert!(why.contains("failed rule: self.size < 10"), "{why}");
+    let why = refusal("POST", GADGETS, of(json!({"size": 1, "many": vec![1; 1000]}))).await;
+    assert!(why.contains("not run to their end"), "{why}");
+    let mut made = server.create(GADGETS, &of(json!({"size": 5}))).await;
+    made["spec"]["size"] = json!(4);
+    let why = refusal("PUT", &format!("{GADGETS}/g"), made).await;
+    assert!(why.contains("oldSelf"), "{why}");
+    merge(&server, &format!("{GADGETS}/g"), json!({"spec": {"size": 6}})).await;
+    server.stop().await;
+}
