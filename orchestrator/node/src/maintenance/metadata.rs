@@ -16,7 +16,7 @@ const BYTES_MAX: usize = 512 << 10;
 /// A cloud's service.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Service {
-    /// What the firmware says, and how that begins.
+    /// What the firmware says, and a part of that.
     known_by: (&'static str, &'static str),
     path: &'static str,
     /// By which it knows that no browser was tricked into asking.
@@ -42,8 +42,8 @@ const fn plain(
 
 const SERVICES: [Service; 8] = [
     plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", Proof::Token),
-    // Its older machines, on Xen.
-    plain(("product_uuid", "ec2"), "/latest/user-data", Proof::Token),
+    // Its older machines, on Xen: `4.11.amazon`.
+    plain(("product_version", ".amazon"), "/latest/user-data", Proof::Token),
     plain(
         ("product_name", "Google Compute Engine"),
         "/computeMetadata/v1/instance/attributes/user-data",
@@ -69,7 +69,7 @@ const SERVICES: [Service; 8] = [
 
 /// That of the cloud which this machine is in.
 pub(super) fn of_this_machine() -> Option<Service> {
-    SERVICES.into_iter().find(|it| firmware_says(it.known_by.0).starts_with(it.known_by.1))
+    SERVICES.into_iter().find(|it| firmware_says(it.known_by.0).contains(it.known_by.1))
 }
 
 impl Service {
