@@ -117,11 +117,37 @@ fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()
     Ok(())
 }
 
+/// Rules and policies are run by a child of the node.
+fn a_custom_kind_is_like_any_other(rig: &mut Rig) -> anyhow::Result<()> {
+    let definition = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm_clients/gadgets.yaml");
+    let definition = definition.display().to_string();
+    rig.kubectl.run(&["apply", "-f", &definition])?;
+    let make = |spec: &str| {
+        rig.apply(&format!(
+            "apiVersion: example.org/v1\nkind: Gadget\nmetadata: {{name: g}}\nspec: {{{spec}}}"
+        ))
+    };
+    for (spec, why) in
+        [("count: 10", "too many"), ("count: 7", "seven is taken"), ("cuont: 1", "spec.cuont")]
+    {
+        let refusal = make(spec).err().map(|error| format!("{error:#}")).unwrap_or_default();
+        ensure!(refusal.contains(why), "{spec}: {refusal}");
+    }
+    make("")?;
+    rig.kubectl.run(&["scale", "gadget/g", "--current-replicas=1", "--replicas=3"])?;
+    let table = rig.kubectl.run(&["get", "gd"])?;
+    ensure!(table.split_whitespace().eq(["NAME", "COUNT", "g", "3"]), "{table}");
+    let explained = rig.kubectl.run(&["explain", "gadget.spec.count"])?;
+    ensure!(explained.contains("How many there are"), "{explained}");
+    rig.kubectl.run(&["delete", "-f", &definition, POD_LIMIT]).map(drop)
+}
+
 #[test]
 fn a_new_users_first_hour() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 2] = [
+    let scenarios: [Scenario; 3] = [
         ("every command of kubectl", every_command_of_kubectl),
         ("a chart by both helms", a_chart_by_both_helms),
+        ("a custom kind is like any other", a_custom_kind_is_like_any_other),
     ];
     Rig::thaw(&frozen("vm-clients")?, 1)?.run(&scenarios)
 }
