@@ -9,6 +9,7 @@ mod compare;
 mod fields;
 mod managers;
 mod merge;
+pub(crate) mod steps;
 mod strategic;
 
 use std::fmt;
@@ -93,13 +94,16 @@ impl Patch {
     /// # Errors
     /// [`PatchError::Unfit`], and [`PatchError::Malformed`] for directives that there are not.
     pub fn apply(&self, kind: &Kind, object: &Value) -> Result<Value, PatchError> {
-        let mut patched = object.clone();
-        match self {
-            Self::Json(patch) => json_patch::patch(&mut patched, patch)
-                .map_err(|error| PatchError::Unfit(error.to_string()))?,
-            Self::Merge(patch) => json_patch::merge(&mut patched, patch),
-            Self::Strategic(patch) => patched = strategic::apply(kind, object, patch)?,
-        }
+        let patched = match self {
+            Self::Json(patch) => steps::apply(object, patch.clone(), steps::Source::Client)
+                .map_err(|why| PatchError::Unfit(format!("the patch {why}")))?,
+            Self::Merge(patch) => {
+                let mut patched = object.clone();
+                json_patch::merge(&mut patched, patch);
+                patched
+            }
+            Self::Strategic(patch) => strategic::apply(kind, object, patch)?,
+        };
         if patched.is_object() {
             Ok(patched)
         } else {

@@ -19,6 +19,7 @@ use crate::seams::Silence;
 
 /// The cause of a [`Status::leaderless`], for programs.
 const LEADERLESS: &str = "NoLeader";
+const REDEFINED: &str = "the definition of the kind has changed meanwhile; try again";
 
 /// An answer that is not the object asked for.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -188,6 +189,18 @@ impl Status {
     pub fn kind_ends(resource: &GroupResource) -> Self {
         let message = "create not allowed while custom resource definition is terminating";
         Self::new(405, "MethodNotAllowed", message).about(resource, "")
+    }
+
+    /// The definition of a custom kind has changed since the request came.
+    #[must_use]
+    pub fn redefined() -> Self {
+        Self::too_often(REDEFINED, Duration::ZERO)
+    }
+
+    /// Whether this is [`Status::redefined`].
+    #[must_use]
+    pub fn is_redefined(&self) -> bool {
+        self.message == REDEFINED
     }
 
     /// The path does not know the method.

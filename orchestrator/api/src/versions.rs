@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use podium_store::Record;
 use podium_types::{Resource, canonical, custom, object, validation};
 use serde_json::{Value, json};
@@ -62,8 +63,11 @@ impl Converter {
             self.objects(&mut objects).await?;
             for (record, mut object) in batch.into_iter().zip(objects) {
                 object::set_resource_version(&mut object, None);
-                let value = canonical::encode(&object).into();
-                *record = Arc::new(Record { value, ..Record::clone(record) });
+                let value = Bytes::from(canonical::encode(&object));
+                // Most changes of a definition change no object, and the store's bytes take no more memory.
+                if value != record.value {
+                    *record = Arc::new(Record { value, ..Record::clone(record) });
+                }
             }
         }
     }

@@ -23,6 +23,7 @@ use podium_api::pipeline::{FieldValidation, WriteOptions};
 use podium_api::{Pipeline, Status, Target, User};
 use podium_init::config::Manifests;
 use podium_store::{Guard, Operation, Record, StoreError, Transaction, TransactionId};
+use podium_types::kinds::{self, resources};
 use podium_types::{GroupResource, Notice, ObjectKey, Regarding, Severity, namespace, object};
 use serde_json::Value;
 
@@ -160,10 +161,16 @@ impl Maker {
         let (group, version) = group_version(document);
         let resources = pipeline.resources();
         let kind = object::str_at(document, &["kind"]).unwrap_or_default();
-        let resource = resources
-            .of_group_version(group, version)
-            .find(|resource| *resource.kind.name == *kind)
-            .ok_or_else(Status::no_such_resource)?;
+        let mut served = resources.of_group_version(group, version);
+        let Some(resource) = served.find(|resource| *resource.kind.name == *kind) else {
+            let is_built_in = kinds::served().iter().any(|it| it.kind.group == group);
+            // Its definition may be further down, or be made by an operator that is.
+            let missing = Status::not_found(
+                &resources::CUSTOM_RESOURCE_DEFINITIONS,
+                &format!("{kind} of {group}/{version}"),
+            );
+            return Err(if is_built_in { Status::no_such_resource() } else { missing });
+        };
         let space = if resource.namespaced() { namespace_of(document) } else { "" };
         let target = Target::collection(Arc::clone(resource), space);
         let options =

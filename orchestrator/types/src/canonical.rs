@@ -3,12 +3,16 @@
 //! Keys in byte order, no whitespace, no `metadata.resourceVersion` (that is the record's revision, and is put back in on
 //! read). Equal objects have equal bytes, so a write that changes nothing can be seen as such.
 
+mod fields;
+
 use std::borrow::Cow;
 use std::io::Write as _;
 
 use serde_json::Value;
 
 use crate::object;
+
+pub use fields::{fields, pick};
 
 /// The bytes to store for an object: canonical, and without its resourceVersion.
 #[must_use]

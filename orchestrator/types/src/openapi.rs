@@ -9,7 +9,6 @@ mod custom;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::kind::{Kind, Name};
@@ -136,8 +135,8 @@ impl Document {
     /// Gives what is wanted, and all that this refers to.
     fn finish(mut self, mut take: impl FnMut(&str, &Value)) {
         let text = unpacked(include_bytes!(concat!(env!("OUT_DIR"), "/definitions.zz")));
-        let definitions: BTreeMap<&str, &RawValue> =
-            serde_json::from_slice(&text).expect("packed by the build script");
+        let text = String::from_utf8(text).expect("packed by the build script");
+        let definitions: BTreeMap<&str, &str> = crate::canonical::fields(&text).collect();
         self.wanted.entry(LIST_METADATA.to_owned()).or_default();
         let mut seen = BTreeSet::new();
         while let Some((name, marks)) = self.wanted.pop_first() {
@@ -147,7 +146,7 @@ impl Document {
             let mut referred = BTreeSet::new();
             let mut schema = if let Some(definition) = definitions.get(name.as_str()) {
                 let mut schema =
-                    serde_json::from_str(definition.get()).expect("packed by the build script");
+                    serde_json::from_str(definition).expect("packed by the build script");
                 finish(&name, &mut schema, &mut referred);
                 self.worded(schema)
             } else if let Some(given) = self.given.get(&name).and_then(Schema::given) {

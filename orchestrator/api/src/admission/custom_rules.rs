@@ -39,6 +39,7 @@ impl Validating for CustomRules {
                 Ok(causes) => {
                     Err(Status::invalid(&review.resource.kind, object::name(object), &causes))
                 }
+                Err(Stopped(why)) if version.is_none() => Err(Status::internal(why)),
                 Err(Stopped(why)) => Err(review.invalid(
                     object,
                     "<nil>",

@@ -8,7 +8,6 @@
 //! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::callbacks`]).
 
 mod answer;
-pub(super) mod patch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +25,7 @@ use super::matching::{CONDITION_VARIABLES, Criteria, Rounds, Seen};
 use super::{Configured, Operation, Review, Validating};
 use crate::callbacks::{CallError, Callee, Patience, Place};
 use crate::memory::Memory;
+use crate::patch::steps::{self, Source};
 use crate::status::Status;
 use answer::{Question, Verdict};
 
@@ -142,7 +142,8 @@ impl Webhook {
         let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
         if let Some(patch) = self.ask(review, &seen).await? {
             let unfit = |why| Status::internal(format!("admission webhook {:?} {why}", self.name));
-            let changed = patch::apply(&seen.object, patch).map_err(unfit)?;
+            let changed = steps::apply(&seen.object, patch, Source::Webhook);
+            let changed = changed.map_err(|why| unfit(format!("returned a patch that {why}")))?;
             seen.put_back(review, changed, object, rounds).await.map_err(unfit)?;
         }
         if self.is_asked_again {

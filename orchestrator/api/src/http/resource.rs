@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::quiet::Quiet;
 use super::reply::{self, Reply};
-use super::route::ResourcePath;
+use super::route::{ResourcePath, Route};
 use super::shape::{Include, View};
 use super::{Context, Server, body, negotiate, watching};
 use crate::pipeline::{
@@ -111,19 +111,32 @@ impl Server {
             _ => return Err(Status::method_not_allowed_on_path()),
         };
         let bytes = self.receive(context, verb, &target, incoming).await?;
-        let (user, headers) = (context.user, context.headers);
-        let (code, written) = match verb {
-            "create" => {
-                let input = body::input(headers, target.kind(), bytes)?;
-                (201, self.pipeline.create(user, &target, input, &options).await?)
-            }
-            "update" => {
-                let input = body::input(headers, target.kind(), bytes)?;
-                (200, self.pipeline.update(user, &target, input, &options).await?)
-            }
-            _ => self.patch(context, &target, &bytes, &options).await?,
-        };
-        Ok(answer(&target, view, code, written))
+        let mut decided = self.decide(context, verb, &target, bytes.clone(), &options).await;
+        // This server may hear of a new definition with the view on which it decides.
+        if decided.as_ref().is_err_and(Status::is_redefined)
+            && let Route::Resource(path) = Route::parse(&self.pipeline.resources(), context.path)
+        {
+            decided = self.decide(context, verb, &path.target(), bytes, &options).await;
+        }
+        decided.map(|(code, written)| answer(&target, view, code, written))
+    }
+
+    async fn decide(
+        &self,
+        context: &Context<'_>,
+        verb: &str,
+        target: &Target<'_>,
+        bytes: Bytes,
+        options: &WriteOptions,
+    ) -> Result<(u16, Written), Status> {
+        if verb == "patch" {
+            return self.patch(context, target, &bytes, options).await;
+        }
+        let (user, input) = (context.user, body::input(context.headers, target.kind(), bytes)?);
+        Ok(match verb {
+            "create" => (201, self.pipeline.create(user, target, input, options).await?),
+            _ => (200, self.pipeline.update(user, target, input, options).await?),
+        })
     }
 
     async fn patch(

@@ -84,13 +84,17 @@ fn woven(
     for (place, item) in live.iter().enumerate() {
         places.entry(step(item)).or_insert(place);
     }
-    let is_said = |item: &Value| said_steps.contains(&step(item));
+    let all_said: BTreeSet<&String> = said_steps.iter().collect();
+    let is_said = |item: &Value| all_said.contains(&step(item));
+    // For each that is said, where the first from it on stood that both have.
+    let mut ends = vec![live.len(); said.len() + 1];
+    for (index, step) in said_steps.iter().enumerate().rev() {
+        ends[index] = places.get(step).copied().unwrap_or(ends[index + 1]);
+    }
     let mut others = live.iter().enumerate().filter(|(_, item)| !is_said(item)).peekable();
     let mut woven = Vec::with_capacity(live.len() + said.len());
     for (index, item) in said.iter().enumerate() {
-        let next = said_steps[index..].iter().find_map(|step| places.get(step)).copied();
-        let end = next.unwrap_or(live.len());
-        while let Some((_, other)) = others.next_if(|(place, _)| *place < end) {
+        while let Some((_, other)) = others.next_if(|(place, _)| *place < ends[index]) {
             woven.push(other.clone());
         }
         woven.push(match places.get(&said_steps[index]) {

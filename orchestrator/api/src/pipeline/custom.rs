@@ -57,7 +57,8 @@ impl Pipeline {
     /// The bytes that are to be stored of an object that was decided on a view.
     ///
     /// # Errors
-    /// Of a custom object: 404 if its kind has gone, 405 for a new one of a kind that is going, 500 if it cannot be converted.
+    /// Of a custom object: 404 if its kind has gone, 405 for a new one of a kind that is going, 429 if it was read by a schema
+    /// that is gone, 500 if it cannot be converted.
     pub(super) async fn encode(
         &self,
         user: &User,
@@ -66,9 +67,9 @@ impl Pipeline {
         write: &mut Write,
     ) -> Result<Vec<u8>, Status> {
         let resource = &target.resource;
-        let Some(version) = &resource.definition.custom else {
+        if resource.definition.custom.is_none() {
             return Ok(canonical::encode(object));
-        };
+        }
         let definition = view.get(&definition_key(resource.stored_as()));
         write.rest_on(definition.ok_or_else(Status::no_such_resource)?);
         let mut converter = self.converter(resource)?;
@@ -77,17 +78,13 @@ impl Pipeline {
         if is_new && kind.is_ending {
             return Err(Status::kind_ends(&resource.names));
         }
-        let stays =
-            kind.version(resource.kind.api_version()).filter(|_| user.is_cluster() && !is_new);
-        // One that was deleted and made again meanwhile may have another scope.
-        let is_same = |it: &&Arc<Resource>| {
-            it.definition.custom.as_ref().is_some_and(|it| it.uid == version.uid)
-        };
-        let stored = stays.or_else(|| kind.stored()).filter(is_same);
-        converter.into = Arc::clone(stored.ok_or_else(Status::no_such_resource)?);
-        if Arc::ptr_eq(&converter.into.definition, &resource.definition) {
+        if !kind.has(resource) {
+            return Err(Status::redefined());
+        }
+        if resource.is_stored_form() || (user.is_cluster() && !is_new) {
             return Ok(canonical::encode(object));
         }
+        converter.into = Arc::clone(kind.stored().ok_or_else(Status::no_such_resource)?);
         let mut object = object.clone();
         converter.objects(slice::from_mut(&mut object)).await?;
         versions::fit(&converter.into, &mut object);

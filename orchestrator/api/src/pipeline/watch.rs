@@ -227,6 +227,10 @@ impl Changes {
 }
 
 impl Change {
+    fn bytes(&self) -> usize {
+        self.before.iter().chain(&self.after).map(|record| record.value.len()).sum()
+    }
+
     fn event(self, resource: &Arc<Resource>) -> Option<WatchEvent> {
         let (kind, record) = match (self.before, self.after) {
             (None, None) => return None,

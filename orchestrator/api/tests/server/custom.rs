@@ -262,3 +262,28 @@ async fn rules_are_checked_when_they_are_written_and_one_that_never_ends_fails_i
     merge(&server, &format!("{GADGETS}/g"), json!({"spec": {"size": 6}})).await;
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_was_read_by_a_schema_that_is_gone_takes_nothing_away() {
+    let server = server().await;
+    server.create(DEFINITIONS, &gadget()).await;
+    let key = podium_types::ObjectKey::new(
+        podium_types::GroupResource::new("example.org", "gadgets"),
+        "default",
+        "g",
+    );
+    let before = server.pipeline.target(&key).expect("served");
+    let fields = json!({"colour": {"type": "string"}});
+    merge(&server, GADGET, json!({"spec": {"versions": [version("v1beta1", true, &fields)]}}))
+        .await;
+    let made = server
+        .create(GADGETS, &json!({"metadata": {"name": "g"}, "spec": {"colour": "red"}}))
+        .await;
+    let patch = podium_api::patch::Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}));
+    let (admin, options) =
+        (podium_api::User::admin(), podium_api::pipeline::WriteOptions::default());
+    let late = server.pipeline.patch(&admin, &before, &patch, &options).await;
+    assert!(late.is_err_and(|status| status.is_redefined()));
+    assert_eq!(read(&server, &format!("{GADGETS}/g")).await, made);
+    server.stop().await;
+}

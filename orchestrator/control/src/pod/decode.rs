@@ -7,12 +7,12 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use podium_pod::resources::{Needs, Resources, Role, host_port, reserved};
 use podium_types::ObjectKey;
+use podium_types::canonical::pick;
 use podium_types::k8s::api::core::v1::ContainerPort;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
 use podium_types::kinds::core::pod::{INFEASIBLE, RESIZE_PENDING};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
+use serde::de::{Error as _, IgnoredAny};
 
 use super::spec::{Lasting, Port, Spec, Verbatim};
 use super::{Exit, Likeness, Network, Phase, Pod, Record, Refusal};
@@ -32,7 +32,10 @@ impl Pod {
         json: &[u8],
         shared: &mut Shared,
     ) -> Result<Self, serde_json::Error> {
-        let text: Text<'_> = serde_json::from_slice(json)?;
+        let json = str::from_utf8(json).map_err(serde_json::Error::custom)?;
+        let text: Text = serde_json::from_str(json)?;
+        let [spec_text, status_text] =
+            pick(json, ["spec", "status"]).map(Option::unwrap_or_default);
         let (spec, status) = (text.spec.unwrap_or_default(), text.status.unwrap_or_default());
         let record = record(&text.metadata, &status);
         let metadata = Arc::new(Metadata::new(text.metadata, shared));
@@ -42,7 +45,7 @@ impl Pod {
             controller: controller.unwrap_or_default(),
             labels: Arc::clone(&metadata.labels),
         };
-        let conditions = status.conditions.map_or("[]", RawValue::get);
+        let conditions = pick(status_text, ["conditions"])[0].unwrap_or("[]");
         let parsed: Vec<Condition<'_>> = serde_json::from_str(conditions)?;
         let is_infeasible = parsed
             .iter()
@@ -53,7 +56,7 @@ impl Pod {
             key: Arc::clone(key),
             revision,
             likeness: shared.likenesses.share(Arc::new(likeness)),
-            spec: shared.specs.share(Arc::new(spec.read(needs)?)),
+            spec: shared.specs.share(Arc::new(spec.read(spec_text, needs)?)),
             node: shared.names.share(spec.node_name.unwrap_or_default().into()),
             phase: phase(status.phase.as_deref().unwrap_or_default()),
             ready_since: ready.map(|since| since.unwrap_or(metadata.created)),
@@ -74,13 +77,13 @@ impl Pod {
 impl Spec {
     /// That of the pods which a template makes.
     pub(crate) fn of_template(template: &serde_json::Value) -> Option<Self> {
-        let text = serde_json::to_vec(&template["spec"]).ok()?;
-        let spec: SpecText<'_> = serde_json::from_slice(&text).ok()?;
-        spec.read(spec.needs(&StatusText::default(), false)).ok()
+        let text = template["spec"].to_string();
+        let spec: SpecText = serde_json::from_str(&text).ok()?;
+        spec.read(&text, spec.needs(&StatusText::default(), false)).ok()
     }
 }
 
-fn record(metadata: &MetadataText, status: &StatusText<'_>) -> Record {
+fn record(metadata: &MetadataText, status: &StatusText) -> Record {
     let all = || status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let finished = phase(status.phase.as_deref().unwrap_or_default()) >= Phase::Succeeded;
     let exit = |container: &ContainerStatus| {
@@ -130,19 +133,17 @@ fn addresses(one: Option<String>, all: Option<Vec<PodIp>>) -> Vec<String> {
 /// The stored form, as far as it is read.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Text<'a> {
+struct Text {
     #[serde(default)]
     metadata: MetadataText,
-    #[serde(borrow)]
-    spec: Option<SpecText<'a>>,
-    #[serde(borrow)]
-    status: Option<StatusText<'a>>,
+    spec: Option<SpecText>,
+    status: Option<StatusText>,
 }
 
 /// As the API has it, with as many fields.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct SpecText<'a> {
+struct SpecText {
     node_name: Option<String>,
     hostname: Option<String>,
     subdomain: Option<String>,
@@ -156,12 +157,6 @@ struct SpecText<'a> {
     resources: Option<Requirements>,
     overhead: Option<BTreeMap<String, Quantity>>,
     node_selector: Option<Labels>,
-    #[serde(borrow)]
-    affinity: Option<&'a RawValue>,
-    #[serde(borrow)]
-    tolerations: Option<&'a RawValue>,
-    #[serde(borrow)]
-    topology_spread_constraints: Option<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -181,7 +176,7 @@ struct Requirements {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct StatusText<'a> {
+struct StatusText {
     phase: Option<String>,
     nominated_node_name: Option<String>,
     #[serde(rename = "podIP")]
@@ -190,8 +185,6 @@ struct StatusText<'a> {
     pod_ips: Option<Vec<PodIp>>,
     init_container_statuses: Option<Vec<ContainerStatus>>,
     container_statuses: Option<Vec<ContainerStatus>>,
-    #[serde(borrow)]
-    conditions: Option<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -233,8 +226,11 @@ struct Condition<'a> {
     last_transition_time: Option<Timestamp>,
 }
 
-impl SpecText<'_> {
-    fn read(&self, needs: Needs) -> Result<Spec, serde_json::Error> {
+impl SpecText {
+    /// `text` is what it was read from.
+    fn read(&self, text: &str, needs: Needs) -> Result<Spec, serde_json::Error> {
+        let [affinity, tolerations, spread] =
+            pick(text, ["affinity", "tolerations", "topologySpreadConstraints"]);
         let scheduler = self.scheduler_name.as_deref().filter(|name| *name != scheduler::NAME);
         Ok(Spec {
             priority: self.priority.unwrap_or_default(),
@@ -243,16 +239,16 @@ impl SpecText<'_> {
             gated: self.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             needs,
             node_selector: self.node_selector.clone().unwrap_or_default(),
-            affinity: Verbatim::read(self.affinity)?,
-            tolerations: Verbatim::read(self.tolerations)?,
-            spread: Verbatim::read(self.topology_spread_constraints)?,
+            affinity: Verbatim::read(affinity)?,
+            tolerations: Verbatim::read(tolerations)?,
+            spread: Verbatim::read(spread)?,
             ports: self.ports(),
             containers: self.lasting().map(Container::lasting).collect(),
         })
     }
 
     /// While it is resized, a container takes the most of what it has, was granted, and can hope to get.
-    fn needs(&self, status: &StatusText<'_>, is_infeasible: bool) -> Needs {
+    fn needs(&self, status: &StatusText, is_infeasible: bool) -> Needs {
         let takes = |container: &Container,
                      statuses: Option<&Vec<ContainerStatus>>,
                      index: usize| {

@@ -8,7 +8,6 @@ use podium_types::k8s::api::core::v1::{
     Affinity, PodAffinityTerm, Toleration, TopologySpreadConstraint,
 };
 use serde::de::DeserializeOwned;
-use serde_json::value::RawValue;
 
 use crate::selector::Labels;
 
@@ -81,11 +80,11 @@ pub struct Verbatim<T> {
 
 impl<T: Default + DeserializeOwned> Verbatim<T> {
     /// Absent and null are the default.
-    pub(super) fn read(text: Option<&RawValue>) -> Result<Self, serde_json::Error> {
+    pub(super) fn read(text: Option<&str>) -> Result<Self, serde_json::Error> {
         let Some(text) = text else {
             return Ok(Self { text: Box::default(), value: T::default() });
         };
-        Ok(Self { text: text.get().into(), value: serde_json::from_str(text.get())? })
+        Ok(Self { text: text.into(), value: serde_json::from_str(text)? })
     }
 }
 

@@ -131,7 +131,7 @@ kind: Service
 metadata: {name: web}
 spec: {ports: [{port: 99999}]}
 ---
-apiVersion: example.com/v1
+apiVersion: apps/v1
 kind: Gadget
 metadata: {name: one}
 ---
@@ -155,4 +155,25 @@ dat: {}
         .collect();
     about.sort_unstable();
     assert_eq!(about, ["one", "typo", "web"], "{events:?}");
+}
+
+#[tokio::test]
+async fn a_custom_object_waits_for_its_definition() {
+    let store = EphemeralStore::default();
+    let text = "
+{apiVersion: example.org/v1, kind: Gadget, metadata: {name: one}}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: gadgets.example.org}
+spec:
+  group: example.org
+  scope: Cluster
+  names: {plural: gadgets, kind: Gadget}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+";
+    formed(&store).await;
+    assert_eq!(rounds(&leader(&store, text), 2).await, 0);
+    let key = ObjectKey::new(GroupResource::new("example.org", "gadgets"), "", "one");
+    assert!(store.local().get(&key.storage_key()).is_some());
 }

@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::{Bound, Trial, failed, parameters, text};
 use crate::admission::Review;
 use crate::admission::matching::{Rounds, Seen};
-use crate::admission::webhooks::patch::apply_if;
 use crate::patch;
+use crate::patch::steps::{Source, apply};
 use crate::status::Status;
 
 pub(super) async fn mutate(
@@ -79,7 +79,9 @@ impl Run<'_> {
         let value = value.map_err(|why| failed(expression, &why))?;
         let changed = if is_patch {
             let steps = serde_json::from_value(value).map_err(|error| error.to_string());
-            let patched = steps.and_then(|steps| apply_if(&seen.object, steps));
+            let patched = steps.and_then(|steps| {
+                apply(&seen.object, steps, Source::Policy).map_err(|why| format!("the patch {why}"))
+            });
             patched.map_err(|why| format!("JSON Patch: {why}"))?
         } else {
             self.applied(&seen.object, &value)

@@ -15,8 +15,8 @@ use crate::registry::definition_key;
 use crate::status::Status;
 use crate::versions::Converter;
 
-/// So many changes that are there already are converted together.
-const TOGETHER: usize = 256;
+/// Changes that are there already are converted together, up to so much. It is kept until the client has read it.
+const TOGETHER_BYTES: usize = 64 * 1024;
 
 /// See the module.
 pub(super) struct Following {
@@ -81,12 +81,13 @@ impl Following {
                 }
             }
         };
-        let mut taken = vec![first];
+        let (mut bytes, mut taken) = (first.bytes(), vec![first]);
         // An error comes again at the next call.
-        while taken.len() < TOGETHER
+        while bytes < TOGETHER_BYTES
             && !changes.must_announce()
             && let Some(Ok(change)) = changes.next().now_or_never()
         {
+            bytes += change.bytes();
             taken.push(change);
         }
         let converting = events(self.converter.clone(), changes.selection.clone(), taken);

@@ -91,7 +91,7 @@ async fn a_change_by_a_webhook_counts_as_a_generation_and_may_be_of_a_scale() {
     );
     server.done("PATCH", &format!("{one}/scale"), &json!({"spec": {"replicas": 2}})).await;
     assert_eq!(server.done("GET", &one, &Value::Null).await["spec"]["replicas"], 7);
-    let why = (500, "attempted to modify the object");
+    let why = (500, "modifies the object");
     server.refused("DELETE", &one, &Value::Null, why).await;
     server.stop().await;
 }

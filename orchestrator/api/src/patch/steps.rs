@@ -1,37 +1,36 @@
-//! The patch of a webhook, applied step by step: a few copies of all would fill the memory, and a few moves the stack.
+//! A JSON patch, applied step by step: a few copies of all would fill the memory, and a few moves the stack.
 
 use json_patch::{AddOperation, Patch, PatchOperation};
 use serde_json::Value;
 
-/// As for the patches of clients in Kubernetes.
+/// As in Kubernetes.
 const MOST_STEPS: usize = 10_000;
 /// What may be copied and moved: more than a whole object, as [`measure`] counts.
 const CARRIED_BYTES: usize = 8 * 1024 * 1024;
 /// What is stored can be read again, also inside of a list: 128 levels are.
 const MOST_LEVELS: usize = 100;
 
-/// What a patch makes of an object; the error goes on a sentence about the webhook.
-pub(super) fn apply(object: &Value, patch: Patch) -> Result<Value, String> {
-    run(object, patch, false)
+/// Whose patch it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    Client,
+    /// It may replace a field that is not there.
+    Webhook,
+    /// So may it, and it changes nothing if a `test` fails.
+    Policy,
 }
 
-/// The same for a policy, whose patch changes nothing if a `test` of it fails.
-pub(in crate::admission) fn apply_if(object: &Value, patch: Patch) -> Result<Value, String> {
-    run(object, patch, true)
-}
-
-fn run(before: &Value, patch: Patch, tests_may_fail: bool) -> Result<Value, String> {
+/// What a patch makes of an object; the error goes on a sentence that begins with the patch.
+pub(crate) fn apply(before: &Value, patch: Patch, source: Source) -> Result<Value, String> {
     if before.is_null() {
-        return Err(
-            "attempted to modify the object, which is not supported for this operation".into()
-        );
+        return Err("modifies the object, which is not supported for this operation".into());
     }
     if patch.0.len() > MOST_STEPS {
-        return Err(format!("returned a patch of more than {MOST_STEPS} operations"));
+        return Err(format!("has more than {MOST_STEPS} operations"));
     }
     let (mut object, mut carried) = (before.clone(), 0);
     for step in patch.0 {
-        let step = lenient(step, &object);
+        let step = if source == Source::Client { step } else { lenient(step, &object) };
         let (put, is_carried) = match &step {
             PatchOperation::Add(step) => (Some(&step.value), false),
             PatchOperation::Replace(step) => (Some(&step.value), false),
@@ -43,15 +42,13 @@ fn run(before: &Value, patch: Patch, tests_may_fail: bool) -> Result<Value, Stri
         carried += if is_carried { bytes } else { 0 };
         let path = step.path().as_str();
         if carried > CARRIED_BYTES || levels + path.matches('/').count() > MOST_LEVELS {
-            return Err("returned a patch that makes the object too large or too deep".into());
+            return Err("makes the object too large or too deep".into());
         }
         let done = json_patch::patch(&mut object, std::slice::from_ref(&step));
-        if tests_may_fail && done.is_err() && matches!(step, PatchOperation::Test(_)) {
+        if source == Source::Policy && done.is_err() && matches!(step, PatchOperation::Test(_)) {
             return Ok(before.clone());
         }
-        done.map_err(|error| {
-            format!("returned a patch that does not apply: {path:.256}: {}", error.kind)
-        })?;
+        done.map_err(|error| format!("does not apply: {path:.256}: {}", error.kind))?;
     }
     Ok(object)
 }
@@ -93,7 +90,8 @@ mod tests {
     use super::*;
 
     fn patched(steps: Vec<Value>) -> Result<Value, String> {
-        apply(&json!({"a": {"b": [1]}}), serde_json::from_value(steps.into()).expect("a patch"))
+        let patch = serde_json::from_value(steps.into()).expect("a patch");
+        apply(&json!({"a": {"b": [1]}}), patch, Source::Webhook)
     }
 
     #[test]
