@@ -168,7 +168,7 @@ impl<'a> Target<'a> {
     }
 
     /// Where the object is stored.
-    fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         self.key_of(self.name)
     }
 

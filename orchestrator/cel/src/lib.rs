@@ -38,6 +38,17 @@ pub struct Limits {
     pub idle: Duration,
 }
 
+impl Limits {
+    /// For a machine that can spare so much memory for a child.
+    #[must_use]
+    pub fn within(memory_bytes: u64) -> Self {
+        /// Its stack, and an object of a megabyte.
+        const LEAST_BYTES: u64 = 96 << 20;
+        let usual = Self::default();
+        Self { memory_bytes: memory_bytes.clamp(LEAST_BYTES, usual.memory_bytes), ..usual }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {

@@ -69,6 +69,8 @@ pub use queue::{Queue, TaskKey};
 /// How many runs may be under way at once. Enough to fill a group commit of the store, little enough that a plan made now
 /// is carried out soon.
 const MOST_RUNS: usize = 64;
+/// So many that wait for a webhook are not counted. Each keeps its objects in memory meanwhile.
+const MOST_WAITING: usize = 512;
 
 /// The most plans, and about the most calls, that one step makes: some milliseconds of work.
 const MOST_PLANS: usize = 512;
@@ -399,7 +401,7 @@ impl Driver {
     fn start_runs(&mut self, now: Now, actions: &mut Vec<Action>) {
         let mut plans = 0;
         self.interrupted = false;
-        while self.runs.len() < MOST_RUNS + self.waiting.len() {
+        while self.runs.len() < MOST_RUNS + self.waiting.len().min(MOST_WAITING) {
             if plans >= MOST_PLANS {
                 self.interrupted = self.queue.has_queued();
                 return;

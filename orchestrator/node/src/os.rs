@@ -472,7 +472,7 @@ fn order_in(news: &News, own: &str) -> Option<Option<OsOrder>> {
 }
 
 /// What `/run` can take, which is a fifth of the memory at most.
-fn free_memory_bytes() -> u64 {
+pub(crate) fn free_memory_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kibibytes = |name: &str| -> u64 {
         let mut values =

@@ -64,8 +64,10 @@ impl Quiet {
     /// Waits for memory for an object of this size; gives what makes a line count as that. `None` if the client does not take its events.
     pub(super) async fn room(&self, bytes: usize) -> Option<impl FnOnce(Bytes) -> Bytes + use<>> {
         let (mut memory, mut pauses) = (None, 0..PAUSES);
-        while self.place.is_some() {
-            memory = self.own.beside(bytes + EVENT_BYTES);
+        let bytes = bytes + EVENT_BYTES;
+        while let Some(place) = &self.place {
+            // Who takes all the memory of a class of clients does not end the watches of the others.
+            memory = self.own.beside(bytes).or_else(|| place.beside(bytes));
             if memory.is_some() {
                 break;
             }

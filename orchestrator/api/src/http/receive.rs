@@ -33,7 +33,10 @@ impl Server {
             Err(status) => Ok(Err(status)),
         };
         let late = || Err(Status::timeout("the body of the request did not arrive in time"));
-        let received = received.unwrap_or_else(|_| late());
+        let received = received.unwrap_or_else(|_| late()).and_then(|body| {
+            let has_room = context.memory.grow(self.weight_beside(target, &body));
+            if has_room { Ok(body) } else { Err(Status::busy()) }
+        });
         match &received {
             Ok(bytes) => {
                 let is_new = verb == "create" && target.name.is_empty();
@@ -43,6 +46,19 @@ impl Server {
             Err(_) => discard(incoming, context.user, self.clients.limits.refused_body).await,
         }
         received
+    }
+
+    /// A patch of a few bytes has the whole object read, and kept while it waits for a webhook.
+    fn weight_beside(&self, target: &Target<'_>, body: &[u8]) -> usize {
+        /// Of a smaller object, what every request has is enough.
+        const LARGE_BYTES: usize = 16 * 1024;
+        if target.name.is_empty() {
+            return 0;
+        }
+        let view = self.pipeline.store().local();
+        let weigh = |json: &[u8]| weight::of_json(json) + json.len() * BODY_WEIGHT;
+        let stored = view.get(&target.key()).filter(|record| record.value.len() > LARGE_BYTES);
+        stored.map_or(0, |it| weigh(&it.value).min(weight::BYTES_MAX).saturating_sub(weigh(body)))
     }
 }
 

@@ -139,7 +139,14 @@ pub(super) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
 
 /// Adds sentences for the client.
 pub(super) fn warn(reply: &mut Reply, warnings: &[String]) {
+    /// Some clients take no longer head than twice this.
+    const MOST_BYTES: usize = 32 * 1024;
+    let mut bytes = 0;
     for warning in warnings {
+        bytes += warning.len();
+        if bytes > MOST_BYTES {
+            break;
+        }
         let text: String = warning.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
         if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {

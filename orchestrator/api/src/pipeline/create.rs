@@ -28,6 +28,8 @@ const LONGEST_PREFIX: usize = 253 - 5;
 /// How many objects of one call are admitted together where that may mean waiting: at first, and at most.
 const ASKED_AT_FIRST: usize = 4;
 const ASKED_AT_MOST: usize = 64;
+/// What an expression that was stopped is told by, whatever the status.
+const CANCELLED: &str = "operation cancelled";
 /// What clients cannot say about a new object.
 const SERVER_FIELDS: [&str; 6] = [
     "uid",
@@ -221,7 +223,7 @@ impl Pipeline {
                 Err(status) => Err(status),
             });
         }
-        let has_failed = |answer: &Result<u64, Status>| matches!(answer, Err(it) if it.code == 500);
+        let has_failed = |answer: &Result<u64, Status>| matches!(answer, Err(it) if it.code == 500 || it.message.contains(CANCELLED));
         if let Some(last) = answers.last().filter(|_| answers.iter().all(has_failed)).cloned() {
             answers.resize(objects.len(), last);
         }
@@ -310,7 +312,7 @@ impl Pipeline {
             return Err(Status::invalid(&resource.kind, object::name(&object), &causes));
         }
         self.authorize_signer(user, target, None, &object).await?;
-        self.admit(review, &object).await?;
+        self.admit(Review { name: object::name(&object), ..review }, &object).await?;
         let owners = match managed::noted(wanted) {
             Some(owners) => Some(owners.clone()).filter(|owners| *owners != json!([])),
             None => self.owners_of_new(user, options, &resource.definition, (wanted, &object)),

@@ -79,7 +79,10 @@ pub(super) async fn voter(
     let (clock, ids) = (Arc::clone(clock), Arc::new(SystemIds));
     let own_authorities = config.machine.certificates.clone().unwrap_or_default();
     let https = Arc::new(Https::new(Arc::clone(&state)).trusting(own_authorities));
-    let expressions = podium_cel::Pool::new(&[podium_cel::ROLE], podium_cel::Limits::default());
+    let expressions = podium_cel::Pool::new(
+        &[podium_cel::ROLE],
+        podium_cel::Limits::within(crate::os::free_memory_bytes()),
+    );
     let pipeline = Pipeline::new(Arc::clone(&state), clock, ids, pipeline_config(config)?)
         .with_expressions(Arc::new(expressions))
         .with_callbacks(https.clone())
