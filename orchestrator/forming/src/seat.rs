@@ -107,6 +107,15 @@ impl Seat {
             (_, None) => Turn::Leave(seat(None)),
         }
     }
+
+    /// Who may speak to the store of a machine that takes this seat, by what it was told last and by its log. The log tells its way
+    /// through all who ever were members, and whoever sends it may be none of those that it has come to.
+    #[must_use]
+    pub fn speakers<'a>(&'a self, told: &'a MemberList, logged: &'a MemberList) -> &'a MemberList {
+        [told, logged]
+            .into_iter()
+            .fold(&self.list, |newest, it| if it.at > newest.at { it } else { newest })
+    }
 }
 
 #[cfg(test)]
@@ -133,6 +142,18 @@ mod tests {
         let Turn::Leave(left) = inside.turn(&[4], &list(9, &[(1, 1)])) else { panic!("it is not") };
         // Somebody has missed that.
         assert_eq!(left.turn(&[4], &list(8, &[(1, 1), (9, 4)])), Turn::Stay);
+    }
+
+    #[test]
+    fn who_takes_a_seat_hears_the_leader_while_its_log_tells_of_members_long_gone() {
+        let seat = Seat { member: Some(9), list: list(70, &[(4, 4), (9, 9)]) };
+        let (nothing, long_ago) = (MemberList::default(), list(1, &[(1, 1), (2, 2)]));
+        assert_eq!(seat.speakers(&nothing, &long_ago), &seat.list);
+        let later = list(80, &[(5, 5), (9, 9)]);
+        assert_eq!(
+            [seat.speakers(&later, &long_ago), seat.speakers(&nothing, &later)],
+            [&later; 2]
+        );
     }
 
     #[test]

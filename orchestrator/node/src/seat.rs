@@ -56,7 +56,7 @@ pub(crate) struct Seating {
 impl Seating {
     /// On a machine without a replica: takes a seat when it is told of one. Returns when the program has to begin anew, and why.
     pub(crate) async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
-        let mut seat = self.read().await;
+        let (mut seat, told) = (self.read().await, lists.clone());
         loop {
             let turn = async {
                 loop {
@@ -71,7 +71,7 @@ impl Seating {
                 }
             };
             let new = tokio::select! {
-                () = self.learn(&seat) => return "this machine has the store now",
+                () = self.learn(&seat, &told) => return "this machine has the store now",
                 turn = turn => match turn {
                     Turn::Take(new) | Turn::Leave(new) => new,
                     Turn::Stay => continue,
@@ -155,7 +155,7 @@ impl Seating {
     }
 
     /// Gets the log, if there is a seat; returns when this machine has all that was committed when it asked.
-    async fn learn(&self, seat: &Seat) {
+    async fn learn(&self, seat: &Seat, told: &watch::Receiver<MemberList>) {
         let Some(member) = seat.member.map(MemberId) else { return pending().await };
         tracing::info!(%member, "taking a seat in the store");
         let store = loop {
@@ -168,7 +168,7 @@ impl Seating {
         // Nobody else sets it: a further seat begins with a new program.
         let _ = self.former.learner.set(Arc::clone(&store));
         loop {
-            self.pin(&store, seat);
+            self.pin(&store, seat, &told.borrow());
             match store.read().await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "the log is not here yet"),
@@ -187,14 +187,12 @@ impl Seating {
         open_store(&self.options, disk, member, self.way.clone()).await
     }
 
-    /// Who may speak to this store: as the list has it, until the log does.
-    fn pin(&self, store: &Store<TokioRuntime>, seat: &Seat) {
-        let known = store.status().membership.members;
-        let listed = seat.list.members.iter();
-        let keys = match known.is_empty() {
-            true => listed.map(|(id, member)| (MemberId(*id), member.key.clone())).collect(),
-            false => known.into_values().map(|member| (member.id, member.public_key)).collect(),
-        };
+    /// Says who may speak to this store.
+    fn pin(&self, store: &Store<TokioRuntime>, seat: &Seat, told: &MemberList) {
+        let (at, membership) = store.settled_members();
+        let logged = MemberList::new(at.into(), &membership);
+        let listed = seat.speakers(told, &logged).members.iter();
+        let keys = listed.map(|(id, member)| (MemberId(*id), member.key.clone())).collect();
         self.peers.pin(Pinned { cluster: Some(self.cluster), keys });
     }
 }
