@@ -5,7 +5,7 @@
 
 mod answers;
 mod doors;
-mod gates;
+pub(crate) mod gates;
 mod https;
 mod kept;
 mod trust;

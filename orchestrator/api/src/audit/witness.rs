@@ -26,7 +26,7 @@ use crate::seams::{self, Ids as _, SystemIds};
 const TEXT_BYTES: usize = 256;
 /// `kubectl exec` has its whole command there.
 const URI_BYTES: usize = 128 * 1024;
-/// The same of a stranger, and of a watch, of which one client may have thousands.
+/// Of all else, and of an exec that is not carried out: padding would push what others have done out of the log.
 const SHORT_URI_BYTES: usize = 1024;
 /// Parts of objects whose answers go on, and are no objects.
 const STREAMS: [&str; 6] = ["attach", "audit", "exec", "log", "portforward", "proxy"];
@@ -69,7 +69,8 @@ impl Origin<'_> {
 
     /// What is known of its request from the start.
     fn event(&self, asked: &Asked, id: &str, now: &str) -> Value {
-        let is_short = self.is_stranger() || asked.verb == "watch";
+        let is_exec = asked.object.as_ref().is_some_and(|it| it.subresource == "exec");
+        let is_short = self.is_stranger() || !is_exec;
         let uri = cut(self.uri, if is_short { SHORT_URI_BYTES } else { URI_BYTES });
         let mut event = json!({
             "kind": "Event", "apiVersion": "audit.k8s.io/v1", "auditID": id,
@@ -178,6 +179,11 @@ impl Witness {
         let mut event: Value = serde_json::from_slice(&self.event).unwrap_or_default();
         let notes = self.notes();
         event["stage"] = json!(stage);
+        if self.code.is_none_or(|code| code >= 400) {
+            let uri =
+                cut(event["requestURI"].as_str().unwrap_or_default(), SHORT_URI_BYTES).to_owned();
+            event["requestURI"] = uri.into();
+        }
         event["stageTimestamp"] = self.auditor.pipeline.now().micro_time().into();
         if stage != Stage::RequestReceived {
             self.add_outcome(&mut event, &notes);

@@ -7,11 +7,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Gates<const PLACES: usize>(Mutex<BTreeMap<String, Arc<Semaphore>>>);
+pub(crate) struct Gates<const PLACES: usize>(Mutex<BTreeMap<String, Arc<Semaphore>>>);
 
 impl<const PLACES: usize> Gates<PLACES> {
     /// Waits for a place, which is taken until the answer is dropped.
-    pub(super) async fn enter(&self, name: &str) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn enter(&self, name: &str) -> Option<OwnedSemaphorePermit> {
         let gate = {
             let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             gates.retain(|_, gate| Arc::strong_count(gate) > 1);

@@ -28,12 +28,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use podium_limits::Shares;
 use podium_store::{Record, Revision, View, WatchError};
 use podium_types::ObjectKey;
 use podium_types::kinds::apiregistration::api_service::{self, REPLACEABLE};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use crate::callbacks::gates::Gates;
 use crate::memory::Memory;
 use crate::pipeline::Pipeline;
 
@@ -69,8 +69,9 @@ pub struct Aggregator {
     registrations: Memory<Option<Arc<Registration>>>,
     /// What each server has said that it has, by the name of its APIService.
     catalogues: Mutex<BTreeMap<String, Catalogue>>,
-    /// Of requests that are passed on, by their users.
-    connections: Shares<String>,
+    connections: pass::Connections,
+    /// Of autoscalers, by namespace: one tenant's metrics that hang do not take all turns at a server.
+    inquiries: Gates<8>,
 }
 
 impl Aggregator {
@@ -82,7 +83,8 @@ impl Aggregator {
             front: OnceLock::new(),
             registrations: Memory::default(),
             catalogues: Mutex::default(),
-            connections: Shares::new(pass::CONNECTIONS),
+            connections: pass::Connections::new(),
+            inquiries: Gates::default(),
         })
     }
 
@@ -105,7 +107,8 @@ impl Aggregator {
         }
         let view = self.pipeline.store().local();
         let record = view.get(&api_service::key(group, version).storage_key())?;
-        self.read(record).filter(|it| it.is_in_force())
+        // A version may have a dot in it, and then the name is another's.
+        self.read(record).filter(|it| it.is_in_force() && it.group == group)
     }
 
     /// All that name a Service, in the order of their names.

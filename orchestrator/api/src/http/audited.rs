@@ -61,9 +61,13 @@ pub(super) fn end(mut witness: Box<Witness>, mut reply: Reply, guest: &Guest) ->
 fn asked(method: &Method, uri: &Uri) -> Asked {
     let parts = uri.path().split('/').filter(|part| !part.is_empty());
     let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
-    let mut object = object(&parts.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+    // As the oldest clients ask, which other servers still answer.
+    let said =
+        matches!(parts[..], ["apis", _, _, "watch" | "proxy", _, ..]).then(|| parts.remove(3));
+    let mut object = object(&parts);
     let query = Query::parse(uri.query().unwrap_or_default());
-    let verb = object.as_mut().and_then(|object| verb(method, &query, object));
+    let verb = said.or_else(|| verb(method, &query, object.as_mut()?));
     let verb = verb.map_or_else(|| method.as_str().to_ascii_lowercase(), str::to_owned);
     Asked { verb, path: uri.path().to_owned(), object }
 }
@@ -177,6 +181,7 @@ mod tests {
             ("PUT /api/v1/namespaces/a/finalize", "update |namespaces|finalize|a|a"),
             ("DELETE /api/v1/namespaces/a", "delete |namespaces||a|a"),
             ("DELETE /apis/a.b/v1/namespaces/a/status", "deletecollection a.b|status||a|"),
+            ("GET /apis/a.b/v1/watch/fish", "watch a.b|fish|||"),
             ("POST /apis/apps/v1", "post"),
             ("GET /healthz", "get"),
         ] {

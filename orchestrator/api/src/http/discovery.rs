@@ -75,6 +75,10 @@ pub(super) fn answer(
         _ => return Err(Status::no_such_resource()),
     };
     let text = value.to_string();
+    // Servers of metrics have tens of thousands of resources.
+    if !context.memory.grow(text.len()) {
+        return Err(Status::busy());
+    }
     let tag = reply::tag(format!("{form:?}{text}").as_bytes());
     let mut reply = match form {
         _ if reply::is_known(headers, &tag) => reply::empty(304),

@@ -20,6 +20,9 @@ pub(super) struct Asked {
 
 impl Asked {
     pub(super) fn parse(method: &Method, path: &str, query: &Query) -> Result<Self, Status> {
+        if path.to_ascii_lowercase().contains("%2f") {
+            return Err(Status::bad_request("no part of the path may have a '/' in it"));
+        }
         let path = decode(path, false);
         let parts: Vec<&str> = path.strip_suffix('/').unwrap_or(&path).split('/').skip(1).collect();
         if parts.iter().any(|part| matches!(*part, "" | "." | "..")) {
@@ -99,7 +102,6 @@ mod tests {
             ("POST /namespaces/a/fish/", "create a/fish//"),
             ("DELETE /namespaces/a/fish", "deletecollection a/fish//"),
             ("PATCH /namespaces/a/fish/f/fin/more", "patch a/fish/f/fin"),
-            ("GET /namespaces/a/fish/f%2Ffin", "get a/fish/f/fin"),
             ("GET /fish?fieldSelector=metadata.name%3Df", "list /fish/f/"),
             ("GET /fish?fieldSelector=metadata.name%3Df,a!=;", "list /fish//"),
             ("DELETE /fish?fieldSelector=metadata.name%3Df", "deletecollection /fish//"),
@@ -110,8 +112,13 @@ mod tests {
 
     #[test]
     fn what_could_lead_elsewhere_is_refused() {
-        for path in ["/namespaces/a/fish/f/../../../b/fish", "/fish/%2e%2e/x", "//fish", "/./fish"]
-        {
+        for path in [
+            "/namespaces/a/fish/f/../../../b/fish",
+            "/fish/%2e%2e/x",
+            "//fish",
+            "/fish%2Ff",
+            "/./fish",
+        ] {
             assert_eq!(asked(&format!("GET {path}")), Err(400), "{path}");
         }
         assert_eq!([asked("POST /"), asked("TRACE /fish")], [Err(405), Err(405)]);

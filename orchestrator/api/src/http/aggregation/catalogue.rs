@@ -55,7 +55,11 @@ impl Aggregator {
     /// Asks a server what it has.
     pub(super) async fn list(&self, server: &Registration) -> Result<Catalogue, String> {
         let list: List =
-            self.get(server, &user(), &format!("/{}", server.path()), PATIENCE).await?;
+            match self.get(server, &user(), &format!("/{}", server.path()), PATIENCE).await {
+                // It serves all the same, and clients ask it themselves what it has.
+                Err(why) if why == super::pass::TOO_LARGE => return Ok(Catalogue::default()),
+                list => list?,
+            };
         let rows = list.resources.unwrap_or_default().into();
         Ok(Catalogue { rows, has_document: self.has_document(server).await, is_fresh: true })
     }

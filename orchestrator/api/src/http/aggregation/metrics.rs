@@ -55,7 +55,12 @@ impl Aggregator {
             versions.iter().find_map(|it| self.server(group, it).filter(|it| it.is_available));
         let server = server.ok_or_else(|| format!("no APIService of {group} is available"))?;
         let path = format!("/{}/namespaces/{namespace}/{}", server.path(), self.rest(question)?);
-        let values: Values = self.get(&server, &scaling::user(), &path, PATIENCE).await?;
+        let ask = async {
+            let _turn = self.inquiries.enter(namespace).await;
+            self.get(&server, &scaling::user(), &path, PATIENCE).await
+        };
+        let late = |_| format!("no answer within {PATIENCE:?}");
+        let values: Values = tokio::time::timeout(PATIENCE, ask).await.map_err(late)??;
         values.items.unwrap_or_default().into_iter().map(reading).collect()
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::Request;
 use http::header::LOCATION;
 use hyper::body::Incoming;
-use podium_limits::{Bounds, Share};
+use podium_limits::{Bounds, Share, Shares};
 use podium_types::schema::weight;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::asked::Asked;
 use super::{Aggregator, Registration, identity};
-use crate::auth::{Subject, User};
+use crate::auth::{MASTERS, Subject, User};
 use crate::callbacks::{Call, CallError, Manners, Patience, Place};
 use crate::http::proxy::exchange::{self, Way};
 use crate::http::{Context, Reply, Server, receive};
@@ -26,7 +26,12 @@ use crate::streams::{Connection, Reader};
 
 /// Each request that is passed on has one. With those to webhooks they are fewer than a machine takes from another, so the store
 /// keeps its own.
-pub(super) const CONNECTIONS: Bounds = Bounds { all: 96, each: 48 };
+const CONNECTIONS: Bounds = Bounds { all: 64, each: 48 };
+/// More for discovery and OpenAPI, which everybody may ask for, and for administrators.
+const OF_DOCUMENTS: Bounds = Bounds { all: 16, each: 8 };
+const OF_ADMINISTRATORS: Bounds = Bounds { all: 16, each: 16 };
+/// What is said of an answer that this server does not read.
+pub(super) const TOO_LARGE: &str = "the answer is too large";
 /// For a connection, and for a server to say what it has; Kubernetes has as much.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// Until any other answer begins; Kubernetes waits as long. One that has begun may go on for ever.
@@ -35,6 +40,30 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 const ANSWER_BYTES: usize = 2 << 20;
 /// Of what is wrong with an answer: it may quote the answer, and gets into conditions.
 const COMPLAINT_CHARS: usize = 300;
+
+/// Places of requests that are passed on, by their users. Nobody takes those of another class.
+pub(super) struct Connections {
+    usual: Shares<String>,
+    of_documents: Shares<String>,
+    of_administrators: Shares<String>,
+}
+
+impl Connections {
+    pub(super) fn new() -> Self {
+        let [usual, of_documents, of_administrators] =
+            [CONNECTIONS, OF_DOCUMENTS, OF_ADMINISTRATORS].map(Shares::new);
+        Self { usual, of_documents, of_administrators }
+    }
+
+    fn take(&self, user: &User, asked: &Asked) -> Result<Share<String>, Status> {
+        let class = match asked.resource.is_empty() {
+            _ if user.is_in(MASTERS) => &self.of_administrators,
+            true => &self.of_documents,
+            false => &self.usual,
+        };
+        class.take(user.name.clone(), 1).ok_or_else(Status::busy)
+    }
+}
 
 impl Server {
     pub(in crate::http) async fn handle_remote(
@@ -47,7 +76,8 @@ impl Server {
             let asked = Asked::parse(context.method, context.path, &context.query)?;
             aggregator.authorize(context, server, &asked).await?;
             let limit = if asked.resource.is_empty() { PATIENCE } else { ANSWER_LIMIT };
-            Ok((aggregator.connect(server, context.user).await?, limit))
+            let place = aggregator.connections.take(context.user, &asked)?;
+            Ok((aggregator.connect(server, place).await?, limit))
         };
         let (connection, limit) = match reached.await {
             Ok(reached) => reached,
@@ -86,15 +116,18 @@ impl Aggregator {
         self.pipeline.authorize(context.user, verb, subject).await
     }
 
-    /// TLS with a pod of the server, for one request of a user.
-    async fn connect(&self, server: &Registration, user: &User) -> Result<Connection, Status> {
+    /// TLS with a pod of the server, for one request.
+    async fn connect(
+        &self,
+        server: &Registration,
+        place: Share<String>,
+    ) -> Result<Connection, Status> {
         if !server.is_available {
             return Err(Status::service_unavailable(format!(
                 "the server is currently unable to handle the request: the APIService {} is not available",
                 server.name
             )));
         }
-        let place = self.connections.take(user.name.clone(), 1).ok_or_else(Status::busy)?;
         let manners = self.manners(server).map_err(exchange::unreachable)?;
         let opened = self.pipeline.outside().callbacks.connect(&server.callee, &manners, PATIENCE);
         let Connection { reader, writer } =
@@ -128,7 +161,7 @@ impl Aggregator {
         let body = self.pipeline.outside().callbacks.send(&callee, call, patience).await;
         let body = body.map_err(complaint)?;
         if weight::of_json(&body) > weight::BYTES_MAX {
-            return Err("the answer has too many parts".to_owned());
+            return Err(TOO_LARGE.to_owned());
         }
         serde_json::from_slice(&body).map_err(|error| {
             format!("the answer cannot be read: {error}").chars().take(COMPLAINT_CHARS).collect()
@@ -141,6 +174,7 @@ fn complaint(error: CallError) -> String {
     match error {
         CallError::Unreachable(why) => why,
         CallError::TooSlow(time) => format!("no answer within {time:?}"),
+        CallError::TooLarge(_) => TOO_LARGE.to_owned(),
         other => other.to_string(),
     }
 }
