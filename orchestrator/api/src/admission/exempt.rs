@@ -19,6 +19,11 @@ const NOTES: [GroupResource; 7] = [
     resources::EVENTS,
 ];
 
+/// Who takes pods from nodes that are dead or too full. All that is to be done about a node waits behind the first, and all pods that have
+/// none behind the second.
+const MOVERS: [&str; 2] =
+    ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
+
 /// See the module.
 pub(crate) fn is_exempt(review: Review<'_>) -> bool {
     let resource = review.resource.stored_as();
@@ -35,7 +40,8 @@ pub(crate) fn is_exempt(review: Review<'_>) -> bool {
         // Its deletion was admitted when it began.
         let has_ended = review.operation == Operation::Delete
             && review.old.and_then(object::deletion_timestamp).is_some();
-        return has_ended || review.subresource == "status";
+        let is_moved = MOVERS.contains(&review.user.name.as_str());
+        return has_ended || is_moved || review.subresource == "status";
     }
     NOTES.contains(resource)
         || (*resource == resources::SERVICE_ACCOUNTS && review.subresource == "token")

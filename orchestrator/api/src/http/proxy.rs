@@ -113,9 +113,9 @@ impl Server {
             let kind = &path.resource.definition.names.singular;
             Status::bad_request(format!("invalid {kind} request {:?}", path.name))
         })?;
-        self.admit_connection(context, path, "").await?;
         let target = Target { name: called.name, subresource: None, ..path.target() };
         let object = self.pipeline.object(&target).await?;
+        self.admit_connection(context, path, "").await?;
         match path.subresource.as_ref().map(|part| part.action) {
             Some(Action::NodeProxy) => {
                 node::check_port(&called)?;

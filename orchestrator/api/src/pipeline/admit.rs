@@ -84,7 +84,9 @@ impl Pipeline {
         object: &mut Value,
         options: Option<&WriteOptions>,
     ) -> Result<Vec<String>, Status> {
-        let (state, warnings) = (self.view_or_last().await?, Warnings::default());
+        // What is connected to has just been read.
+        let state = if options.is_some() { self.view().await? } else { self.store.local() };
+        let warnings = Warnings::default();
         let review = Review {
             user,
             operation: if options.is_some() { Operation::Create } else { Operation::Connect },

@@ -8,6 +8,8 @@ use podium_types::{ObjectKey, Step};
 use super::*;
 use crate::webhook::{Answer, Webhook};
 
+#[path = "webhooks/conditions.rs"]
+mod conditions;
 #[path = "webhooks/failures.rs"]
 mod failures;
 #[path = "webhooks/mutating.rs"]
