@@ -161,11 +161,11 @@ impl Authority {
         parameters.distinguished_name = subject(&names.node);
         parameters.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.certify(parameters)
+        self.with_new_key(parameters)
     }
 
     /// A new key for this process, and a certificate for it.
-    fn certify(&self, mut parameters: CertificateParams) -> anyhow::Result<Issued> {
+    fn with_new_key(&self, mut parameters: CertificateParams) -> anyhow::Result<Issued> {
         let key = KeyPair::generate()?;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let now = OffsetDateTime::now_utc();

@@ -56,7 +56,7 @@ impl FrontProxy for Front {
                 parameters.distinguished_name = DistinguishedName::new();
                 parameters.distinguished_name.push(DnType::CommonName, FRONT_PROXY);
                 parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-                self.authority.certify(parameters).map_err(|error| format!("{error:#}"))?
+                self.authority.with_new_key(parameters).map_err(|error| format!("{error:#}"))?
             }
         };
         Ok(Arc::clone(&held.insert(issued).certified))
