@@ -303,7 +303,7 @@ async fn one_user_cannot_take_all_connections_to_other_servers() {
         }
         watches.push(answer);
     };
-    assert_eq!((watches.len(), refused.as_u16()), (48, 429));
+    assert_eq!((watches.len(), refused.as_u16()), (16, 429));
     let another = [("impersonate-user", "root"), ("impersonate-group", "system:masters")];
     assert_eq!(both.server.get(FLUNDERS, &another).await.0, 200);
     drop(watches);
@@ -430,7 +430,7 @@ async fn autoscalers_ask_the_servers_of_metrics() {
     for (metric, about, why) in [
         ("missing", About::External, "404"),
         ("nonsense", About::External, "no quantity"),
-        ("huge", About::External, "more than"),
+        ("huge", About::External, "too large"),
         ("../other/m", About::External, "may not contain"),
         ("m", of("", "Service", ".."), "may not be"),
         ("m", of("", "Gadget", "g"), "no matches for kind"),

@@ -26,10 +26,10 @@ use crate::streams::{Connection, Reader};
 
 /// Each request that is passed on has one. With those to webhooks they are fewer than a machine takes from another, so the store
 /// keeps its own.
-const CONNECTIONS: Bounds = Bounds { all: 64, each: 48 };
+const CONNECTIONS: Bounds = Bounds { all: 56, each: 40 };
 /// More for discovery and OpenAPI, which everybody may ask for, and for administrators.
 const OF_DOCUMENTS: Bounds = Bounds { all: 16, each: 8 };
-const OF_ADMINISTRATORS: Bounds = Bounds { all: 16, each: 16 };
+const OF_ADMINISTRATORS: Bounds = Bounds { all: 24, each: 16 };
 /// What is said of an answer that this server does not read.
 pub(super) const TOO_LARGE: &str = "the answer is too large";
 /// For a connection, and for a server to say what it has; Kubernetes has as much.
