@@ -95,7 +95,7 @@ impl Patch {
     /// [`PatchError::Unfit`], and [`PatchError::Malformed`] for directives that there are not.
     pub fn apply(&self, kind: &Kind, object: &Value) -> Result<Value, PatchError> {
         let patched = match self {
-            Self::Json(patch) => steps::apply(object, patch.clone(), steps::Source::Client)
+            Self::Json(patch) => steps::apply(object, patch.clone(), steps::FailedTest::IsAnError)
                 .map_err(|why| PatchError::Unfit(format!("the patch {why}")))?,
             Self::Merge(patch) => {
                 let mut patched = object.clone();

@@ -25,7 +25,7 @@ use super::matching::{CONDITION_VARIABLES, Criteria, Rounds, Seen};
 use super::{Configured, Operation, Review, Validating};
 use crate::callbacks::{CallError, Callee, Patience, Place};
 use crate::memory::Memory;
-use crate::patch::steps::{self, Source};
+use crate::patch::steps::{self, FailedTest};
 use crate::status::Status;
 use answer::{Question, Verdict};
 
@@ -142,7 +142,7 @@ impl Webhook {
         let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
         if let Some(patch) = self.ask(review, &seen).await? {
             let unfit = |why| Status::internal(format!("admission webhook {:?} {why}", self.name));
-            let changed = steps::apply(&seen.object, patch, Source::Webhook);
+            let changed = steps::apply(&seen.object, patch, FailedTest::IsAnError);
             let changed = changed.map_err(|why| unfit(format!("returned a patch that {why}")))?;
             seen.put_back(review, changed, object, rounds).await.map_err(unfit)?;
         }

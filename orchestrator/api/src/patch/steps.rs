@@ -10,18 +10,20 @@ const CARRIED_BYTES: usize = 8 * 1024 * 1024;
 /// What is stored can be read again, also inside of a list: 128 levels are.
 const MOST_LEVELS: usize = 100;
 
-/// Whose patch it is.
+/// What a `test` means that fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
-    Client,
-    /// It may replace a field that is not there.
-    Webhook,
-    /// So may it, and it changes nothing if a `test` fails.
-    Policy,
+pub(crate) enum FailedTest {
+    IsAnError,
+    /// As in the patches of policies.
+    ChangesNothing,
 }
 
 /// What a patch makes of an object; the error goes on a sentence that begins with the patch.
-pub(crate) fn apply(before: &Value, patch: Patch, source: Source) -> Result<Value, String> {
+pub(crate) fn apply(
+    before: &Value,
+    patch: Patch,
+    failed_test: FailedTest,
+) -> Result<Value, String> {
     if before.is_null() {
         return Err("modifies the object, which is not supported for this operation".into());
     }
@@ -30,7 +32,7 @@ pub(crate) fn apply(before: &Value, patch: Patch, source: Source) -> Result<Valu
     }
     let (mut object, mut carried) = (before.clone(), 0);
     for step in patch.0 {
-        let step = if source == Source::Client { step } else { lenient(step, &object) };
+        let Some(step) = lenient(step, &object) else { continue };
         let (put, is_carried) = match &step {
             PatchOperation::Add(step) => (Some(&step.value), false),
             PatchOperation::Replace(step) => (Some(&step.value), false),
@@ -45,7 +47,10 @@ pub(crate) fn apply(before: &Value, patch: Patch, source: Source) -> Result<Valu
             return Err("makes the object too large or too deep".into());
         }
         let done = json_patch::patch(&mut object, std::slice::from_ref(&step));
-        if source == Source::Policy && done.is_err() && matches!(step, PatchOperation::Test(_)) {
+        if failed_test == FailedTest::ChangesNothing
+            && done.is_err()
+            && matches!(step, PatchOperation::Test(_))
+        {
             return Ok(before.clone());
         }
         done.map_err(|error| format!("does not apply: {path:.256}: {}", error.kind))?;
@@ -53,17 +58,19 @@ pub(crate) fn apply(before: &Value, patch: Patch, source: Source) -> Result<Valu
     Ok(object)
 }
 
-/// Kubernetes replaces a field that is not there, and webhooks rely on it.
-fn lenient(step: PatchOperation, object: &Value) -> PatchOperation {
-    let is_field = |path: &str| {
+/// For Kubernetes a field that is not there is null: it can be replaced, which webhooks rely on, and tested, as `kube` does before
+/// it adds the first finalizer. Gives nothing for a step that is done by that.
+fn lenient(step: PatchOperation, object: &Value) -> Option<PatchOperation> {
+    let is_absent = |path: &str| {
         let above = path.rsplit_once('/').and_then(|(above, _)| object.pointer(above));
-        above.is_some_and(Value::is_object)
+        above.is_some_and(Value::is_object) && object.pointer(path).is_none()
     };
     match step {
-        PatchOperation::Replace(it) if is_field(it.path.as_str()) => {
-            PatchOperation::Add(AddOperation { path: it.path, value: it.value })
+        PatchOperation::Replace(it) if is_absent(it.path.as_str()) => {
+            Some(PatchOperation::Add(AddOperation { path: it.path, value: it.value }))
         }
-        step => step,
+        PatchOperation::Test(it) if it.value.is_null() && is_absent(it.path.as_str()) => None,
+        step => Some(step),
     }
 }
 
@@ -91,7 +98,7 @@ mod tests {
 
     fn patched(steps: Vec<Value>) -> Result<Value, String> {
         let patch = serde_json::from_value(steps.into()).expect("a patch");
-        apply(&json!({"a": {"b": [1]}}), patch, Source::Webhook)
+        apply(&json!({"a": {"b": [1]}}), patch, FailedTest::IsAnError)
     }
 
     #[test]
@@ -101,6 +108,17 @@ mod tests {
         assert_eq!(replace("/a/c"), Ok(json!({"a": {"b": [1], "c": 2}})));
         assert_eq!(replace("/a/b/0"), Ok(json!({"a": {"b": [2]}})));
         assert!(replace("/a/b/1").is_err() && replace("/c/d").is_err());
+    }
+
+    #[test]
+    fn a_field_that_is_not_there_is_null_to_a_test() {
+        let holds = |path: &str, value| {
+            patched(vec![json!({"op": "test", "path": path, "value": value})]).is_ok()
+        };
+        assert!(holds("/a/c", Value::Null));
+        assert!(
+            !holds("/a/b", Value::Null) && !holds("/a/c", json!([])) && !holds("/c/d", Value::Null)
+        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::{Bound, Trial, failed, parameters, text};
 use crate::admission::Review;
 use crate::admission::matching::{Rounds, Seen};
 use crate::patch;
-use crate::patch::steps::{Source, apply};
+use crate::patch::steps::{FailedTest, apply};
 use crate::status::Status;
 
 pub(super) async fn mutate(
@@ -80,7 +80,8 @@ impl Run<'_> {
         let changed = if is_patch {
             let steps = serde_json::from_value(value).map_err(|error| error.to_string());
             let patched = steps.and_then(|steps| {
-                apply(&seen.object, steps, Source::Policy).map_err(|why| format!("the patch {why}"))
+                apply(&seen.object, steps, FailedTest::ChangesNothing)
+                    .map_err(|why| format!("the patch {why}"))
             });
             patched.map_err(|why| format!("JSON Patch: {why}"))?
         } else {

@@ -15,6 +15,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -80,7 +81,11 @@ fn acceptor(secret: &Secret) -> anyhow::Result<TlsAcceptor> {
     let pem = |name| text(secret, name).map(str::as_bytes).context(name);
     let chain = vec![CertificateDer::from_pem_slice(pem("tls.crt")?)?];
     let key = PrivateKeyDer::from_pem_slice(pem("tls.key")?)?;
-    Ok(Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?).into())
+    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)?;
+    Ok(Arc::new(config).into())
 }
 
 fn text<'a>(secret: &'a Secret, name: &str) -> Option<&'a str> {
