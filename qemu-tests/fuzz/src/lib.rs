@@ -25,7 +25,7 @@ pub struct Target {
 }
 
 /// All of them, in the order in which a campaign takes them.
-pub const TARGETS: [Target; 17] = [
+pub const TARGETS: [Target; 18] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
     Target { name: "address", read: podium_api::http::fuzz::address, seeds: seeds::addresses },
@@ -47,6 +47,11 @@ pub const TARGETS: [Target; 17] = [
     Target { name: "slots", read: podium_init::slots::fuzz, seeds: seeds::slots },
     Target { name: "firmware", read: firmware, seeds: seeds::discoveries },
     Target { name: "file", read: file, seeds: seeds::files },
+    Target {
+        name: "definition",
+        read: podium_api::http::fuzz::definition,
+        seeds: seeds::definitions,
+    },
 ];
 
 /// What asks a node for something to boot.

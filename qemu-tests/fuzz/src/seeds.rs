@@ -9,7 +9,7 @@ use crate::MAC;
 const DEPLOYMENT: &[u8] =
     include_bytes!("../../../orchestrator/api/tests/server/clients/kubectl-create-deployment.pb");
 /// More than there are kinds: the first byte chooses one, and the object fits only its own.
-const KINDS: u8 = 60;
+const KINDS: u8 = 80;
 
 pub(crate) fn objects() -> Vec<Vec<u8>> {
     let pod = br#"{"metadata":{"name":"a"},"spec":{"containers":[{"name":"c","resources":{"limits":{"cpu":"1m"}}}]}}"#;
@@ -34,6 +34,18 @@ pub(crate) fn patches() -> Vec<Vec<u8>> {
     let bytes =
         |(form, text): (u8, &str)| [&[0, form], text.replace('\\', "\0").as_bytes()].concat();
     (0..).zip(texts).map(bytes).collect()
+}
+
+pub(crate) fn definitions() -> Vec<Vec<u8>> {
+    let definition = br#"{"metadata":{"name":"as.b.c"},"spec":{"group":"b.c","scope":"Cluster","names":{"plural":"as","kind":"A"},
+"versions":[{"name":"v1","served":true,"storage":true,"additionalPrinterColumns":[{"name":"N","type":"string","jsonPath":".l[?(@.k=='a')].t"}],
+"schema":{"openAPIV3Schema":{"type":"object","properties":{"n":{"type":"integer","default":4,"multipleOf":2,"not":{"enum":[6]}},
+"l":{"type":"array","x-kubernetes-list-type":"map","x-kubernetes-list-map-keys":["k"],"items":{"type":"object","required":["k"],
+"properties":{"k":{"type":"string","pattern":"^a+$"},"t":{"type":"string","format":"duration"}}}}}}}}]}}"#;
+    vec![
+        [&definition[..], b"\0", br#"{"metadata":{"name":"a"},"l":[{"k":"a","t":"1h2m"}]}"#]
+            .concat(),
+    ]
 }
 
 pub(crate) fn addresses() -> Vec<Vec<u8>> {

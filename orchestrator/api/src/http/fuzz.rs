@@ -1,10 +1,12 @@
 //! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of clients, and of pods. None may panic, or take long.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
-use podium_types::Kind;
 use podium_types::schema::FieldValidation;
 use podium_types::selector::{FieldSelector, LabelSelector};
+use podium_types::{Kind, Resource, custom, kinds, strategy, validation};
 
 use super::query::Query;
 use super::route::Route;
@@ -49,6 +51,25 @@ pub fn patch(bytes: &[u8]) {
     let Ok(object) = decode(&kind, object, FieldValidation::Ignore) else { return };
     if let Ok(patch) = body::patch(&headers, &Bytes::copy_from_slice(patch), true) {
         let _ = patch.apply(&kind, &object.object);
+    }
+}
+
+/// A CustomResourceDefinition, a zero, and an object of each of its versions: from the body to a row of a table.
+pub fn definition(bytes: &[u8]) {
+    let taken = |resource: &Resource, bytes: &[u8]| {
+        let input = Input::Json(Bytes::copy_from_slice(bytes));
+        let mut object = decode(&resource.kind, input, FieldValidation::Warn).ok()?.object;
+        resource.rules().set_defaults(&mut object);
+        strategy::prepare_create(&resource.definition, &mut object);
+        validation::create(&resource.definition, &object).is_empty().then_some(object)
+    };
+    let mut parts = bytes.splitn(2, |byte| *byte == 0);
+    let (Some(definition), Some(object)) = (parts.next(), parts.next()) else { return };
+    let definitions = kinds::stored(&kinds::resources::CUSTOM_RESOURCE_DEFINITIONS);
+    let Some(definition) = definitions.and_then(|it| taken(it, definition)) else { return };
+    let versions = custom::definitions(&definition, 1).into_iter();
+    for version in versions.flat_map(|version| Resource::all_of(&Arc::new(version))) {
+        let _ = taken(&version, object).map(|it| version.cells(&it, jiff::Timestamp::UNIX_EPOCH));
     }
 }
 
