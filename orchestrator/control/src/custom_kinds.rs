@@ -7,14 +7,14 @@
 //! A definition whose names are free gets them in the write that makes it. Whoever makes an object rests on the definition as it was
 //! before its deletion, so all that ever will be of the kind are known when the deletion is.
 
-use podium_types::custom::standing::{FINALIZER, Outline, Standing};
-use podium_types::{Now, ObjectKey, Propagation, Step};
-use serde_json::json;
+use podium_types::custom::standing::{FINALIZER, Outline};
+use podium_types::{Now, ObjectKey, Propagation};
 
 use crate::collector::remove_finalizer;
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
+use crate::workload::status;
 use crate::world::{Change, World};
 
 /// So many objects are deleted by one plan; their going brings about the next.
@@ -66,25 +66,7 @@ impl Controller for CustomKinds {
             };
             standing.end(&message, &time);
         }
-        if standing != outline.status {
-            plan.push(tell(definition, &standing));
-        }
+        plan.steps.extend(status::write(definition, &outline.status, &standing));
         plan
-    }
-}
-
-fn tell(definition: &Object, standing: &Standing) -> Step {
-    let mut status = json!(standing);
-    // What a patch does not name stays.
-    for list in ["shortNames", "categories"] {
-        status["acceptedNames"][list] = status["acceptedNames"][list].take();
-    }
-    Step::Patch {
-        key: (*definition.key).clone(),
-        subresource: Some("status"),
-        patch: json!({
-            "metadata": {"uid": definition.uid(), "resourceVersion": definition.revision.to_string()},
-            "status": status,
-        }),
     }
 }

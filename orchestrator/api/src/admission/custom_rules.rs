@@ -67,7 +67,7 @@ async fn check(review: Review<'_>, definition: &Value) -> Result<Vec<Cause>, Sto
         let flaws =
             review.pipeline.outside().expressions.check(texts, &["self", "oldSelf"]).await?;
         causes.extend(fields.iter().zip(texts).zip(flaws).filter_map(|((field, text), flaw)| {
-            let message = format!("Invalid value: {text:?}: compilation failed: {}", flaw?);
+            let message = format!("Invalid value: {text:?}: {}", flaw?);
             Some(Cause { reason: CauseReason::Invalid, field: field.clone(), message })
         }));
     }
