@@ -17,7 +17,7 @@ use serde_json::Value;
 mod authority;
 mod session;
 
-pub use authority::cluster_authority;
+pub use authority::{any_server, cluster_authority};
 pub use session::{Breaker, Events, Session};
 
 /// A machine under emulation that is busy booting answers in seconds.
@@ -83,7 +83,15 @@ impl Https {
         Self::with_config(address, name, config)
     }
 
-    fn with_config(address: SocketAddr, name: &str, config: ClientConfig) -> anyhow::Result<Self> {
+    /// A server that is trusted, and told who asks, as `config` says.
+    ///
+    /// # Errors
+    /// The name is malformed.
+    pub fn with_config(
+        address: SocketAddr,
+        name: &str,
+        config: ClientConfig,
+    ) -> anyhow::Result<Self> {
         let name = ServerName::try_from(name.to_owned()).context("the server's name")?;
         Ok(Self { address, name, config: Arc::new(config) })
     }

@@ -21,11 +21,8 @@ use super::{Https, builder};
 /// # Errors
 /// There is no node, or it does not hold the token.
 pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = builder()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Unverified(provider)))
-        .with_no_client_auth();
+    let config =
+        builder()?.dangerous().with_custom_certificate_verifier(any_server()).with_no_client_auth();
     let https = Https::with_config(address, "podium", config)?;
     let mut nonce = [0; authority::NONCE_BYTES];
     getrandom::fill(&mut nonce)?;
@@ -51,6 +48,12 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
         );
     }
     Ok(pem.to_owned())
+}
+
+/// Takes any certificate from a server that holds its key.
+#[must_use]
+pub fn any_server() -> Arc<dyn ServerCertVerifier> {
+    Arc::new(Unverified(Arc::new(rustls::crypto::ring::default_provider())))
 }
 
 fn sha256(bytes: &[u8]) -> anyhow::Result<[u8; 32]> {

@@ -15,6 +15,8 @@ use super::{ANSWER_DEADLINE, Answer, Https};
 pub struct Session {
     stream: BufReader<StreamOwned<ClientConnection, TcpStream>>,
     host: String,
+    /// Of one answer, or one line.
+    bytes_max: usize,
 }
 
 /// Ends a [`Session`] from another thread: what waits for an answer gets an error.
@@ -37,7 +39,7 @@ impl Https {
         socket.set_nodelay(true)?;
         let connection = ClientConnection::new(Arc::clone(&self.config), self.name.clone())?;
         let stream = BufReader::new(StreamOwned::new(connection, socket));
-        Ok(Session { stream, host: self.address.to_string() })
+        Ok(Session { stream, host: self.address.to_string(), bytes_max: usize::MAX })
     }
 
     /// Opens a connection on which nothing is waited for longer than `limit`. Whole, with its handshake: what fails here has
@@ -66,6 +68,17 @@ impl Breaker {
 }
 
 impl Session {
+    /// From now on nothing is waited for longer than `wait`, and an answer or a line of more than `bytes_max` is an error.
+    ///
+    /// # Errors
+    /// `wait` is zero.
+    pub fn limit(&mut self, wait: Option<Duration>, bytes_max: usize) -> anyhow::Result<()> {
+        self.bytes_max = bytes_max;
+        let socket = &self.stream.get_ref().sock;
+        socket.set_read_timeout(wait)?;
+        Ok(socket.set_write_timeout(wait)?)
+    }
+
     /// What ends this session from another thread. Without it an answer is waited for without end.
     ///
     /// # Errors
@@ -100,11 +113,28 @@ impl Session {
     /// The connection ended before the answer did.
     pub fn answer(&mut self) -> anyhow::Result<Answer> {
         let (status, framing) = self.head()?;
+        self.body(status, framing)
+    }
+
+    /// Waits for the beginning of an answer that goes on. One that has an end, or is not 200, is the inner error.
+    ///
+    /// # Errors
+    /// The connection ended before the answer began.
+    pub fn events(mut self) -> anyhow::Result<Result<Events, Answer>> {
+        match self.head()? {
+            (200, None) => Ok(Ok(Events { session: self, chunk_bytes: 0 })),
+            (status, framing) => self.body(status, framing).map(Err),
+        }
+    }
+
+    fn body(&mut self, status: u16, framing: Option<usize>) -> anyhow::Result<Answer> {
+        self.bear(framing.unwrap_or_default())?;
         let mut bytes = vec![0; framing.unwrap_or_default()];
         self.stream.read_exact(&mut bytes)?;
         if framing.is_none() {
             while let length @ 1.. = self.chunk_length()? {
                 let start = bytes.len();
+                self.bear(start.saturating_add(length))?;
                 bytes.resize(start + length, 0);
                 self.stream.read_exact(&mut bytes[start..])?;
                 self.line()?;
@@ -156,9 +186,14 @@ impl Session {
 
     fn line(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
-        self.stream.read_line(&mut line)?;
+        self.stream.by_ref().take(u64::try_from(self.bytes_max)?).read_line(&mut line)?;
         ensure!(line.ends_with('\n'), "the connection has ended");
         Ok(line.trim_end().to_owned())
+    }
+
+    fn bear(&self, bytes: usize) -> anyhow::Result<()> {
+        ensure!(bytes <= self.bytes_max, "the answer has more than {} bytes", self.bytes_max);
+        Ok(())
     }
 
     fn chunk_length(&mut self) -> anyhow::Result<usize> {
@@ -197,6 +232,7 @@ impl Events {
                     return Ok(None);
                 }
             }
+            self.session.bear(line.len().saturating_add(self.chunk_bytes))?;
             let limit = u64::try_from(self.chunk_bytes)?;
             let read = self.session.stream.by_ref().take(limit).read_until(b'\n', &mut line)?;
             ensure!(read > 0, "the connection has ended");
@@ -215,6 +251,19 @@ impl Events {
 mod tests {
     use super::super::tests::served;
     use serde_json::json;
+
+    #[test]
+    fn a_server_that_announces_too_much_gets_no_memory_for_it() {
+        for answer in [
+            "HTTP/1.1 200 OK\r\nContent-Length: 99999999999999\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffff\r\n",
+        ] {
+            let mut session = served(&[answer]).session().expect("connect");
+            session.limit(None, 1000).expect("limits");
+            let error = session.request("GET", "/", &json!(null)).expect_err("too much");
+            assert_eq!(error.to_string(), "the answer has more than 1000 bytes");
+        }
+    }
 
     #[test]
     fn requests_share_a_connection_and_a_watch_is_read_event_by_event() {
