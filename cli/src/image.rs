@@ -10,9 +10,10 @@ use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
 use podium_qemu_tests::boot::{Manifest, OsImage};
+use serde_json::json;
 
-use crate::machine::read_config;
-use crate::secret;
+use crate::cluster::machine::read_config;
+use crate::{output, progress, secret};
 
 /// What to do with images.
 #[derive(Debug, Subcommand)]
@@ -128,7 +129,7 @@ enum Format {
     Raw,
     /// KVM, Proxmox, OpenStack.
     Qcow2,
-    /// Azure, Hyper-V.
+    /// Azure; Hyper-V after `Convert-VHD`.
     Vhd,
     /// VMware.
     Vmdk,
@@ -166,16 +167,18 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Build(options) => build_image(dir, packages(dir)?, options),
         Command::Pin(options) => {
-            let lock = pin(&options.lock, &packages(dir)?)?;
-            print!("{lock}");
-            Ok(())
+            let lock = progress::during("asking Debian", || pin(&options.lock, &packages(dir)?))?;
+            output::tell(&json!({"lock": lock.to_string()}), lock.to_string())
         }
         Command::Key(options) => make_key(&options.file),
         Command::Sign(options) => sign(&options),
         Command::SecureBootKey(SecureBootKey { folder, also }) => {
             Signer::create(&folder, &also)?;
-            println!("podium image build --secure-boot {}", folder.display());
-            Ok(())
+            let folder = folder.display().to_string();
+            output::tell(
+                &json!({"folder": folder}),
+                format!("podium image build --secure-boot {folder}"),
+            )
         }
         Command::Iso(Iso { export, secure_boot }) => export.make(dir, |image, config| {
             let keys = secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
@@ -211,9 +214,9 @@ impl Export {
         write: impl FnOnce(&OsImage, Option<&str>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let image = OsImage::open(&self.image.clone().unwrap_or_else(|| dir.join("image")))?;
-        write(&image, self.config.as_deref().map(read_config).transpose()?.as_deref())?;
-        println!("{}", self.out.display());
-        Ok(())
+        let config = self.config.as_deref().map(read_config).transpose()?;
+        progress::during("writing", || write(&image, config.as_deref()))?;
+        tell_file(&self.out)
     }
 }
 
@@ -227,8 +230,8 @@ fn packages(dir: &Path) -> anyhow::Result<PathBuf> {
 fn make_key(path: &Path) -> anyhow::Result<()> {
     let pem = new_key()?;
     secret::write(path, &pem)?;
-    println!("cluster.upgradeKeys: [\"{}\"]", SigningKey::read(&pem)?.public());
-    Ok(())
+    let key = SigningKey::read(&pem)?.public();
+    output::tell(&json!({"upgradeKey": key}), format!("cluster.upgradeKeys: [\"{key}\"]"))
 }
 
 fn sign(options: &Sign) -> anyhow::Result<()> {
@@ -239,8 +242,12 @@ fn sign(options: &Sign) -> anyhow::Result<()> {
     name.push(".sig");
     let path = PathBuf::from(name);
     std::fs::write(&path, signature + "\n").with_context(|| path.display().to_string())?;
-    println!("{}", path.display());
-    Ok(())
+    tell_file(&path)
+}
+
+fn tell_file(path: &Path) -> anyhow::Result<()> {
+    let file = path.display().to_string();
+    output::tell(&json!({"file": file}), &file)
 }
 
 fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()> {
@@ -252,7 +259,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()>
         (None, None) => bail!("--programs is needed: this program has no folder"),
     };
     let out = options.out.unwrap_or_else(|| dir.join("image"));
-    let artifacts = build(&BuildOptions {
+    let wanted = BuildOptions {
         programs,
         lock: options.lock,
         cache,
@@ -270,9 +277,10 @@ fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()>
             signer: options.secure_boot.as_deref().map(Signer::open).transpose()?,
             enrols: options.enrol,
         },
-    })?;
+    };
+    let artifacts = progress::during("building the image", || build(&wanted))?;
     for note in &artifacts.notes {
-        eprintln!("podium: note: {note}");
+        progress::note(format!("podium: note: {note}"));
     }
     let name = |path: &Path| -> anyhow::Result<String> {
         let name = path.file_name().and_then(|name| name.to_str());
@@ -286,14 +294,12 @@ fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()>
         command_line: artifacts.cmdline.clone(),
     };
     manifest.write(&out)?;
-    for path in [&artifacts.uki, &artifacts.disk] {
-        println!("{}  {}", checksum(path)?, path.display());
-    }
-    let bytes = std::fs::metadata(&artifacts.uki)?.len();
-    println!(
-        "UKI of {:.1} MiB in {:.1}s",
-        bytes as f64 / f64::from(1 << 20),
-        started.elapsed().as_secs_f64()
-    );
-    Ok(())
+    let [uki, disk] = [&artifacts.uki, &artifacts.disk].map(|path| path.display().to_string());
+    let (uki_sum, disk_sum) = (checksum(&artifacts.uki)?, checksum(&artifacts.disk)?);
+    let mebibytes = std::fs::metadata(&artifacts.uki)?.len() as f64 / f64::from(1 << 20);
+    let seconds = started.elapsed().as_secs_f64();
+    output::tell(
+        &json!({"uki": {"file": uki, "sha256": uki_sum}, "disk": {"file": disk, "sha256": disk_sum}}),
+        format!("{uki_sum}  {uki}\n{disk_sum}  {disk}\nUKI of {mebibytes:.1} MiB in {seconds:.1}s"),
+    )
 }

@@ -1,55 +1,49 @@
 //! `podium`: images, rigs, and what an operator asks of a cluster.
 //!
-//! This file is the command line's shape; each command is a module. Errors go to standard error as one chain, and the exit
-//! code is 1; clap's own are 2.
+//! This file is the command line's shape. Commands for any cluster are in [`cluster`], those that are about QEMU in [`rig`]. All share
+//! one way to say which cluster ([`connect`]), to tell a result ([`output`]) and how far they are ([`progress`]), and to end ([`exit`]).
+//! Errors go to standard error as one chain.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
-use voters::Word;
+use clap::{Parser, Subcommand};
 
-mod capture;
-mod control;
-mod fault;
-mod form;
+use cluster::{form, machine, new};
+use exit::Exit;
+
+mod cluster;
+mod connect;
+mod exit;
 mod image;
 mod kubeconfig;
-mod logs;
-mod machine;
-mod new;
-mod objects;
+mod manual;
+mod output;
+#[cfg(test)]
+mod pages;
 mod progress;
-mod recover;
+mod publish;
+mod rig;
 mod secret;
-mod snapshot;
-mod status;
-mod supervise;
-mod support;
-mod up;
-mod upgrade;
-mod user;
-mod voters;
 
 /// Build Podium's image, and run clusters of it.
 #[derive(Debug, Parser)]
-#[command(version, disable_help_subcommand = true)]
+#[command(version, disable_help_subcommand = true, after_long_help = exit::HELP)]
 struct Arguments {
     /// Where clusters, images and downloads are kept.
     #[arg(long, global = true, default_value = ".podium", env = "PODIUM_DIR")]
     dir: PathBuf,
+    /// The form of the result.
+    #[arg(long, short, global = true, value_enum, default_value = "text", value_name = "FORMAT")]
+    output: output::Format,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Build the operating system's image.
-    #[command(subcommand)]
-    Image(image::Command),
-    /// Make a cluster's secrets, or run one of the commands below.
-    #[command(subcommand)]
-    Cluster(Cluster),
+    #[command(flatten)]
+    Any(cluster::Command),
     /// Set a machine up, let it in, change its config, or open its disk.
     #[command(subcommand)]
     Machine(machine::Command),
@@ -57,11 +51,31 @@ enum Command {
     Reset(machine::Reset),
     /// Have the machines that there are form a cluster, fewer than their config expects.
     Form(form::Options),
+    /// Make a cluster's secrets, or run one of the other commands for clusters and rigs.
+    #[command(subcommand)]
+    Cluster(Cluster),
     #[command(flatten)]
-    Run(Run),
+    Rig(rig::Command),
+    /// Build the operating system's image.
+    #[command(subcommand)]
+    Image(image::Command),
+    /// Gather what a cluster needs without internet: its image, this program, manifests and their images.
+    Bundle(publish::Bundle),
+    /// Make a release of images that are built: all their forms, checksums, signatures, bills of materials.
+    Release(publish::Release),
+    /// Print what has your shell complete commands: `source <(podium completion bash)`.
+    Completion {
+        /// Which shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual's pages, one for each command.
+    Man {
+        /// Where to, such as `~/.local/share/man/man1`.
+        folder: PathBuf,
+    },
     /// Own a rig's processes (started by `up` and `snapshot load`).
     #[command(hide = true, subcommand)]
-    Supervise(supervise::Beginning),
+    Supervise(rig::supervise::Beginning),
 }
 
 #[derive(Debug, Subcommand)]
@@ -69,109 +83,36 @@ enum Cluster {
     /// Make a token, an administrator's key, and the machine config that every machine of the cluster boots with.
     New(new::Options),
     #[command(flatten)]
-    Run(Run),
-}
-
-#[derive(Debug, Subcommand)]
-enum Run {
-    /// Boot a cluster in QEMU and wait until it is ready.
-    Up(up::Options),
-    /// Shut a cluster down; its disks stay.
-    Down(Down),
-    /// Draw machines, their roles, and the pods on them.
-    Status(voters::Where),
-    /// Print the administrator's kubeconfig.
-    Kubeconfig(kubeconfig::Options),
-    /// Let people in with a kubeconfig of their own, and out again.
-    #[command(subcommand)]
-    User(user::Command),
-    /// Show what a machine says, or said in boots before; or the log of a pod, also of a deleted one.
-    Logs(logs::Options),
-    /// Pack what machines said and how they are into a file, without secrets.
-    Support(support::Options),
-    /// Show who keeps the cluster's state, and who may.
-    Voters(voters::Where),
-    /// Let a machine vote, instead of another.
-    Promote(voters::Machine),
-    /// Take a machine's vote, as soon as there is another for its seat.
-    Demote(voters::Machine),
-    /// Give a machine's seat to another now, without waiting for it to come back.
-    Replace(voters::Machine),
-    /// Shut a stolen machine out for good.
-    Expel(voters::Machine),
-    /// Bring all machines to another version, or show how far they are.
-    Upgrade(upgrade::Options),
-    /// Have one machine go on alone when most of those that keep the cluster's state are lost.
-    Recover(recover::Options),
-    /// Break machines and links, and mend them.
-    Fault(fault::Options),
-    /// Capture what passes between machines.
-    Capture(capture::Options),
-    /// Save a running cluster, and go on from there as often as wanted.
-    #[command(subcommand)]
-    Snapshot(snapshot::Command),
-}
-
-/// Which cluster.
-#[derive(Debug, Args, Clone)]
-struct Name {
-    /// The cluster's name.
-    #[arg(long, global = true, default_value = "demo", value_parser = cluster_name)]
-    name: String,
-}
-
-#[derive(Debug, Args)]
-struct Down {
+    Any(cluster::Command),
     #[command(flatten)]
-    name: Name,
-    /// Cut the power instead of shutting down.
-    #[arg(long)]
-    force: bool,
-    /// Delete the cluster's disks and secrets afterwards.
-    #[arg(long)]
-    delete: bool,
+    Rig(rig::Command),
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let dir = &arguments.dir;
-    let result = match arguments.command {
-        Command::Image(command) => image::run(dir, command),
+    output::choose(arguments.output);
+    let Err(error) = run(&arguments.dir, arguments.command) else { return ExitCode::SUCCESS };
+    let words = format!("{error:#}");
+    if !words.is_empty() {
+        progress::note(format!("podium: {words}"));
+    }
+    ExitCode::from(Exit::of(&error) as u8)
+}
+
+fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Any(it) | Command::Cluster(Cluster::Any(it)) => cluster::run(dir, it),
+        Command::Rig(it) | Command::Cluster(Cluster::Rig(it)) => rig::run(dir, it),
         Command::Machine(command) => machine::run(dir, command),
         Command::Reset(options) => machine::reset(dir, &options),
         Command::Form(options) => form::run(&options),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
-        Command::Cluster(Cluster::Run(run)) | Command::Run(run) => run_command(dir, run),
-        Command::Supervise(beginning) => supervise::run(dir, &beginning),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("podium: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn run_command(dir: &std::path::Path, run: Run) -> anyhow::Result<()> {
-    match run {
-        Run::Up(options) => up::run(dir, &options),
-        Run::Down(down) => up::down(dir, &down.name.name, down.force, down.delete),
-        Run::Status(at) => status::run(dir, &at),
-        Run::Kubeconfig(options) => kubeconfig::run(dir, &options),
-        Run::User(command) => user::run(dir, &command),
-        Run::Logs(options) => logs::run(dir, &options),
-        Run::Support(options) => support::run(dir, &options),
-        Run::Voters(at) => voters::list(dir, &at),
-        Run::Promote(machine) => voters::say(dir, &machine, Word::Promote),
-        Run::Demote(machine) => voters::say(dir, &machine, Word::Demote),
-        Run::Replace(machine) => voters::say(dir, &machine, Word::Replace),
-        Run::Expel(machine) => voters::say(dir, &machine, Word::Expel),
-        Run::Upgrade(options) => upgrade::run(dir, &options),
-        Run::Recover(options) => recover::run(dir, &options),
-        Run::Fault(options) => fault::run(dir, options),
-        Run::Capture(options) => capture::run(dir, options),
-        Run::Snapshot(command) => snapshot::run(dir, command),
+        Command::Image(command) => image::run(dir, command),
+        Command::Bundle(options) => publish::bundle(dir, options),
+        Command::Release(options) => publish::release(dir, options),
+        Command::Completion { shell } => manual::completion(shell),
+        Command::Man { folder } => manual::pages(&folder),
+        Command::Supervise(beginning) => rig::supervise::run(dir, &beginning),
     }
 }
 

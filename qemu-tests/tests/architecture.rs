@@ -11,6 +11,11 @@ const EDGES: &[(&str, &[&str])] = &[
     ("podium-types", &[]),
     ("podium-link", &[]),
     ("podium-limits", &[]),
+    ("podium-telemetry", &[]),
+    (
+        "podium-shipper",
+        &["podium-agent", "podium-api", "podium-init", "podium-telemetry", "podium-types"],
+    ),
     ("podium-dns", &["podium-limits"]),
     ("podium-switch", &[]),
     ("podium-fuzz", &["podium-api", "podium-images", "podium-init", "podium-link", "podium-peer"]),
@@ -21,9 +26,13 @@ const EDGES: &[(&str, &[&str])] = &[
     ("podium-init", &["podium-link"]),
     ("podium-store", &["podium-types"]),
     ("podium-pod", &["podium-types"]),
+    ("podium-why", &["podium-types"]),
     ("podium-forming", &["podium-store", "podium-types"]),
     ("podium-control", &["podium-pod", "podium-types"]),
-    ("podium-api", &["podium-limits", "podium-store", "podium-types"]),
+    (
+        "podium-api",
+        &["podium-limits", "podium-store", "podium-telemetry", "podium-types", "podium-why"],
+    ),
     ("podium-cel", &["podium-api", "podium-types"]),
     ("podium-lead", &["podium-api", "podium-control", "podium-store", "podium-types"]),
     ("podium-peer", &["podium-forming", "podium-limits", "podium-store"]),
@@ -34,6 +43,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "podium-images",
             "podium-pod",
             "podium-shim-protocol",
+            "podium-telemetry",
             "podium-types",
         ],
     ),
@@ -54,7 +64,9 @@ const EDGES: &[(&str, &[&str])] = &[
             "podium-link",
             "podium-peer",
             "podium-pod",
+            "podium-shipper",
             "podium-store",
+            "podium-telemetry",
             "podium-types",
         ],
     ),
@@ -76,7 +88,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ),
     ("podium-image", &["podium-init"]),
     ("podium-qemu-tests", &["podium-image", "podium-init", "podium-switch"]),
-    ("podium", &["podium-image", "podium-init", "podium-peer", "podium-qemu-tests"]),
+    (
+        "podium",
+        &["podium-image", "podium-init", "podium-peer", "podium-qemu-tests", "podium-types"],
+    ),
 ];
 
 /// Everything else is synchronous.
@@ -92,6 +107,7 @@ const MAY_USE_TOKIO: &[&str] = &[
     "podium-peer",
     "podium-qemu-tests",
     "podium-scale",
+    "podium-shipper",
     "podium-store",
 ];
 

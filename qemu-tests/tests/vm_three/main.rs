@@ -4,14 +4,17 @@
 
 use podium_qemu_tests::scenario::{Rig, Scenario, frozen};
 
+mod command;
 mod disks;
 mod history;
+mod loading;
 mod loss;
 mod neighbours;
 mod network;
 mod people;
 mod power;
 mod strangers;
+mod telemetry;
 
 /// The machines.
 const ALL: [u16; 3] = [0, 1, 2];
@@ -29,7 +32,10 @@ fn three_machines_are_one_cluster() -> anyhow::Result<()> {
         &[
             &network::SCENARIOS,
             &neighbours::SCENARIOS,
+            &telemetry::SCENARIOS,
+            &loading::SCENARIOS,
             &people::SCENARIOS,
+            &command::SCENARIOS,
             &strangers::SCENARIOS,
             &loss::SCENARIOS,
         ],

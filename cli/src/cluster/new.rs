@@ -1,0 +1,62 @@
+//! `podium cluster new`: everything that a cluster needs before its first machine boots.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clap::Args;
+use podium_qemu_tests::credentials::Credentials;
+use serde_json::json;
+
+use crate::{cluster_name, output, rig, secret};
+
+/// What to make.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The cluster's name.
+    #[arg(long, default_value = rig::DEFAULT, value_parser = cluster_name)]
+    name: String,
+    /// How many machines must see each other before they form the cluster.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
+    expect: u32,
+    /// The folder to make; `clusters/<name>` in the folder of `--dir` if left out.
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+/// Makes the secrets and the machine config.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let folder = options.out.clone().unwrap_or_else(|| dir.join("clusters").join(&options.name));
+    let config_file = folder.join("machine.yaml");
+    if config_file.exists() {
+        bail!("{} exists: a cluster's config is never overwritten", config_file.display());
+    }
+    let credentials = Credentials::create(&folder)?;
+    let mut voter = credentials.machine_config(&options.name, options.expect)?;
+    let mut worker = voter.clone();
+    voter.cluster.voter_token = Some(URL_SAFE_NO_PAD.encode(secret::random()?));
+    worker.cluster.expect = Some(0);
+    let worker_file = folder.join("worker.yaml");
+    secret::write(&config_file, &voter.to_yaml()?)?;
+    secret::write(&worker_file, &worker.to_yaml()?)?;
+    let [voters, workers, key] =
+        [config_file, worker_file, folder.join("admin.key")].map(|it| it.display().to_string());
+    let Options { name, expect, out } = options;
+    let secrets = out.as_ref().map(|out| format!(" --credentials {}", out.display()));
+    let words = format!(
+        "\
+{voters}
+  is the config of the first {expect} machines, and of later ones that may vote: docs/metal.md says how they get it.
+{workers}
+  is that of machines which join as workers, and stay so.
+{key}
+  is the administrator's key. Nobody else has it, and it cannot be got back.
+
+When the machines have formed the cluster, this tells kubectl and podium of it:
+
+  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
+        secrets.unwrap_or_default()
+    );
+    output::tell(&json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}), words)
+}

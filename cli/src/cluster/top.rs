@@ -1,0 +1,52 @@
+//! `podium top`: what is wrong, and what nodes and pods use; live on a terminal, once anywhere else.
+//!
+//! [`sight`] asks the cluster, [`frame`] makes lines of it and is pure, [`live`] has the terminal.
+
+use std::io::IsTerminal as _;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::connect::Where;
+use crate::output;
+use sight::{Order, Sight};
+
+mod frame;
+mod live;
+mod sight;
+
+/// What to show.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Only its pods and troubles; those of all namespaces if left out, or the context's if you may not see all.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    /// What comes first, behind what is not well.
+    #[arg(long, value_enum, default_value = "cpu")]
+    sort: Order,
+    /// Seconds between two looks.
+    #[arg(long, default_value_t = 2, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Print it once, also on a terminal.
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// Shows it.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let (api, namespace) = (options.at.api(dir)?, options.namespace.clone());
+    let mut sight = Sight::read(&api, namespace.as_deref())?;
+    let is_watched = std::io::stdout().is_terminal()
+        && std::io::stdin().is_terminal()
+        && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
+    if is_watched && !options.once && !output::is_json() {
+        let look = move || Sight::read(&api, namespace.as_deref());
+        return live::show(sight, options.sort, Duration::from_secs(options.interval), look);
+    }
+    sight.sort(options.sort);
+    output::tell(&json!(sight), frame::whole(&sight).join("\n"))
+}

@@ -1,0 +1,137 @@
+//! `podium top` on a terminal: a thread reads keys, another asks the cluster, and this one draws. So keys work while the cluster is silent.
+
+use std::io::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use console::{Key, Term};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use super::frame::{self, View};
+use super::sight::{Order, Sight};
+use crate::progress;
+
+/// The other screen, without a cursor and without wrapping; and back (xterm's modes 1049, 25 and 7).
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
+/// How long another size of the window, or a signal, may go unnoticed.
+const TURN: Duration = Duration::from_millis(200);
+
+enum News {
+    Key(Key),
+    Sight(anyhow::Result<Sight>),
+    End,
+}
+
+/// Shows `first`, and then what `look` finds, until the user has enough.
+pub(super) fn show(
+    first: Sight,
+    order: Order,
+    interval: Duration,
+    look: impl Fn() -> anyhow::Result<Sight> + Send + 'static,
+) -> anyhow::Result<()> {
+    let stop = Arc::new(AtomicBool::new(false));
+    for signal in [SIGHUP, SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, Arc::clone(&stop))?;
+    }
+    let _screen = Screen::enter()?;
+    let (tell, news) = mpsc::channel();
+    let keys = tell.clone();
+    std::thread::spawn(move || read_keys(&keys));
+    std::thread::spawn(move || {
+        let mut took = Duration::ZERO;
+        loop {
+            // A large or busy cluster is left alone for at least half of the time.
+            std::thread::sleep(interval.max(took));
+            let begun = Instant::now();
+            if tell.send(News::Sight(progress::silently(&look))).is_err() {
+                return;
+            }
+            took = begun.elapsed();
+        }
+    });
+    draw(first, View { rows: 0, columns: 0, order, scrolled: 0, stale: None }, &news, &stop)
+}
+
+fn draw(
+    mut sight: Sight,
+    mut view: View,
+    news: &Receiver<News>,
+    stop: &AtomicBool,
+) -> anyhow::Result<()> {
+    let (term, mut drawn) = (Term::stdout(), None);
+    while !stop.load(Ordering::Relaxed) {
+        let (rows, columns) = term.size();
+        (view.rows, view.columns) = (rows.into(), columns.into());
+        if drawn.as_ref() != Some(&view) {
+            sight.sort(view.order);
+            let (lines, scrolled) = frame::fitted(&sight, &view);
+            view.scrolled = scrolled;
+            write(&format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")))?;
+            drawn = Some(view.clone());
+        }
+        match news.recv_timeout(TURN) {
+            Ok(News::Key(key)) => press(&mut view, &key),
+            Ok(News::Sight(Ok(new))) => (sight, view.stale, drawn) = (new, None, None),
+            Ok(News::Sight(Err(error))) => view.stale = Some(format!("{error:#}")),
+            Ok(News::End) => break,
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Reads nothing behind the key that ends it: that is the shell's.
+fn read_keys(tell: &Sender<News>) {
+    let term = Term::stdout();
+    while let Ok(key) = term.read_key_raw() {
+        if matches!(key, Key::Char('q') | Key::CtrlC) || tell.send(News::Key(key)).is_err() {
+            break;
+        }
+    }
+    // If nobody hears it, it has ended already.
+    let _ = tell.send(News::End);
+}
+
+fn press(view: &mut View, key: &Key) {
+    let (order, at, page) = (view.order, view.scrolled, view.rows / 3);
+    (view.order, view.scrolled) = match key {
+        Key::Char('c') => (Order::Cpu, 0),
+        Key::Char('m') => (Order::Memory, 0),
+        Key::Char('r') => (Order::Restarts, 0),
+        Key::Char('n') => (Order::Name, 0),
+        Key::ArrowDown | Key::Char('j') => (order, at + 1),
+        Key::ArrowUp | Key::Char('k') => (order, at.saturating_sub(1)),
+        Key::PageDown | Key::Char(' ') => (order, at + page),
+        Key::PageUp => (order, at.saturating_sub(page)),
+        Key::Home => (order, 0),
+        _ => (order, at),
+    };
+}
+
+fn write(text: &str) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    out.write_all(text.as_bytes()).and_then(|()| out.flush())
+}
+
+/// The terminal, which is given back as it was.
+struct Screen(Termios);
+
+impl Screen {
+    fn enter() -> anyhow::Result<Self> {
+        let screen = Self(tcgetattr(std::io::stdin())?);
+        write(ENTER)?;
+        Ok(screen)
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        // A terminal that is gone needs neither.
+        let _ = write(LEAVE);
+        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
+    }
+}

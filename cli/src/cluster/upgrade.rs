@@ -1,0 +1,433 @@
+//! `podium upgrade`: brings all machines to another version of Podium, shows how far that is, and goes back.
+//!
+//! What the machines are to run stands in one object, a ClusterUpgrade; this writes it, and the cluster does the rest. A file is given to
+//! one machine, which checks it and hands it on to the others: it never goes through the store.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use podium_image::checksum;
+use podium_qemu_tests::cluster::api::is_ready;
+use podium_qemu_tests::node_api::Answer;
+use serde_json::{Value, json};
+
+use super::objects::{MACHINES, leader, text, votes};
+use crate::connect::api::{self, escaped};
+use crate::connect::{Api, Where};
+use crate::exit::Exit;
+use crate::{output, progress};
+
+const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
+const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
+/// The annotation by whose change the same version is asked for anew.
+const ASKED: &str = "podium.dev/asked";
+/// What is read of a file at once.
+const PIECE_BYTES: usize = 256 * 1024;
+/// An emulated machine writes an image, and reads it back, in a minute or two.
+const IMAGE_LIMIT: Duration = Duration::from_secs(600);
+/// For how long the API may be silent while its machines reboot, one after the other.
+const SILENCE_LIMIT: Duration = Duration::from_secs(600);
+const LOOK: Duration = Duration::from_secs(1);
+
+/// What the machines are to run. Without any of it: how far they are.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The image's file; beside it may be its signature, with the same name and `.sig`.
+    #[arg(conflicts_with_all = ["url", "image", "apply", "back"])]
+    file: Option<PathBuf>,
+    /// Where the machines find the image, by https.
+    #[arg(long, requires = "digest", conflicts_with_all = ["image", "apply", "back"])]
+    url: Option<String>,
+    /// What is at the URL: `sha256:…`.
+    #[arg(long, requires = "url")]
+    digest: Option<String>,
+    /// Where the machines find the image in a registry: `registry.example/podium:0.2.0@sha256:…`.
+    #[arg(long, conflicts_with_all = ["apply", "back"])]
+    image: Option<String>,
+    /// Its version, if the name does not say it: `0.2.0`.
+    #[arg(long)]
+    release: Option<String>,
+    /// The signature of an image that is elsewhere, in base64.
+    #[arg(long)]
+    signature: Option<String>,
+    /// Only put it on the machines, to be booted later.
+    #[arg(long)]
+    stage: bool,
+    /// Boot what was staged.
+    #[arg(long, conflicts_with = "back")]
+    apply: bool,
+    /// Go back to the version before.
+    #[arg(long)]
+    back: bool,
+    /// How many machines may be away at once; of those that keep the cluster's state always one.
+    #[arg(long)]
+    max_unavailable: Option<u16>,
+    /// Do not wait until it is done.
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// A version, and its image as the object has it.
+struct Wanted {
+    version: String,
+    image: Value,
+}
+
+/// Runs the command.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    let present = read(&api)?;
+    let wanted = match (&options.file, &options.url, &options.image) {
+        (Some(file), ..) => Some(hand_over(&api, file)?),
+        (None, Some(url), _) => Some(elsewhere(options, "url", url)?),
+        (None, None, Some(image)) => Some(elsewhere(options, "reference", image)?),
+        (None, None, None) if options.back => Some(before(present.as_ref())?),
+        (None, None, None) if options.apply => None,
+        (None, None, None) => {
+            let machines = api.items(MACHINES)?;
+            let os = |it: &Value| json!({"name": it["metadata"]["name"], "version": it["status"]["version"], "os": it["status"]["os"]});
+            let value =
+                json!({"upgrade": present, "machines": machines.iter().map(os).collect::<Value>()});
+            return output::tell(&value, draw(present.as_ref(), &machines));
+        }
+    };
+    let object = ask(present, wanted, options)?;
+    let generation = write(&api, &object)?;
+    let version = text(&object, "/spec/version");
+    let words = if options.no_wait {
+        format!("{version} is asked for: `podium upgrade` shows how far it is")
+    } else {
+        progress::during("the machines are at it", || follow(&api, generation))?
+    };
+    let value = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
+    output::tell(&value, words)
+}
+
+/// The object; `None` if nobody has asked for anything yet.
+fn read(api: &Api) -> anyhow::Result<Option<Value>> {
+    let answer = api.get(UPGRADE)?;
+    if answer.status == 404 { Ok(None) } else { api::json(&answer).map(Some) }
+}
+
+/// Writes the object, and gives its generation.
+fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
+    let is_new = object.pointer("/metadata/uid").is_none();
+    let (method, path) = if is_new { ("POST", UPGRADES) } else { ("PUT", UPGRADE) };
+    let written = api.send(method, path, object)?;
+    written.pointer("/metadata/generation").and_then(Value::as_i64).context("no generation")
+}
+
+/// The object as it shall be; without `wanted` what it asks for already is to be booted.
+fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> anyhow::Result<Value> {
+    ensure!(
+        present.is_some() || wanted.is_some(),
+        "nothing was staged: `podium upgrade FILE --stage` does that"
+    );
+    let mut object = present.unwrap_or_else(|| {
+        json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
+    });
+    if let Some(Wanted { version, image }) = wanted {
+        object["spec"]["version"] = json!(version);
+        object["spec"]["image"] = image;
+    }
+    object["spec"]["apply"] = json!(!options.stage);
+    if let Some(most) = options.max_unavailable {
+        object["spec"]["maxUnavailable"] = json!(most);
+    }
+    // What has failed before is tried again: somebody wants it.
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
+    object["metadata"]["annotations"][ASKED] = json!(now.to_string());
+    Ok(object)
+}
+
+/// What the object says that the machines ran before.
+fn before(present: Option<&Value>) -> anyhow::Result<Wanted> {
+    let before = present.and_then(|present| present.pointer("/status/before"));
+    let before = before.context("the cluster has had no version before this one")?;
+    Ok(Wanted { version: text(before, "/version").to_owned(), image: before["image"].clone() })
+}
+
+/// An image that the machines fetch by themselves.
+fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Wanted> {
+    let digest = match &options.digest {
+        Some(digest) => digest.clone(),
+        None => {
+            let named = name.split_once('@').map(|(_, digest)| digest.to_owned());
+            named.context("the image needs its digest: NAME@sha256:…")?
+        }
+    };
+    let version = options.release.clone().or_else(|| version_in(name));
+    let version = version.context("the name does not say which version it is: --release 0.2.0")?;
+    let mut image = json!({"digest": digest, place: name});
+    if let Some(signature) = &options.signature {
+        image["signature"] = json!(signature);
+    }
+    Ok(Wanted { version, image })
+}
+
+/// The last three numbers with dots between them: `0.2.0` of `podium-0.2.0.efi`.
+fn version_in(name: &str) -> Option<String> {
+    let name = name.split_once('@').map_or(name, |(name, _)| name);
+    let pieces = name.split(|it: char| !it.is_ascii_digit() && it != '.');
+    let mut pieces = pieces.map(|piece| piece.trim_matches('.'));
+    let is_version =
+        |piece: &&str| piece.split('.').count() == 3 && piece.split('.').all(|it| !it.is_empty());
+    pieces.rfind(is_version).map(str::to_owned)
+}
+
+/// Gives the file to a machine, which checks it and says which version it is.
+fn hand_over(api: &Api, file: &Path) -> anyhow::Result<Wanted> {
+    let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
+    let mut signature = file.as_os_str().to_owned();
+    signature.push(".sig");
+    let signature = match std::fs::read_to_string(&signature) {
+        Ok(text) => Some(text.trim().to_owned()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        Err(error) => return Err(error).context(PathBuf::from(signature).display().to_string()),
+    };
+    let leader = leader(api).unwrap_or_default();
+    let machine = choose(&api.items(MACHINES)?, &leader);
+    let machine = machine.context("no machine is ready; `podium status` says why")?;
+    let version = progress::during(&format!("{machine} gets {}", file.display()), || {
+        upload(api, &machine, file, (&digest, signature.as_deref()))?;
+        version_on(api, &machine, &digest)
+    })?;
+    progress::note(format!("{machine} has {version}"));
+    let mut image = json!({"digest": digest});
+    if let Some(signature) = signature {
+        image["signature"] = json!(signature);
+    }
+    Ok(Wanted { version, image })
+}
+
+/// The machine that is missed least while it writes: a worker, or else one that does not lead.
+fn choose(machines: &[Value], leader: &str) -> Option<String> {
+    let ready = machines.iter().filter(|machine| is_ready(machine));
+    let ready = ready.map(|machine| (text(machine, "/metadata/name"), votes(machine)));
+    ready.min_by_key(|(name, votes)| (*name == leader, *votes, *name)).map(|it| it.0.to_owned())
+}
+
+fn upload(
+    api: &Api,
+    machine: &str,
+    file: &Path,
+    (digest, signature): (&str, Option<&str>),
+) -> anyhow::Result<()> {
+    let mut image = File::open(file).with_context(|| file.display().to_string())?;
+    let bytes = image.metadata()?.len();
+    let signature = signature.map(|it| format!("&signature={}", escaped(it))).unwrap_or_default();
+    let path = format!("{MACHINES}/{machine}/image?digest={digest}{signature}");
+    // What can be refused without the image is refused before it is sent.
+    let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
+    let mut session = api.begin("POST", &path, &headers, Some(IMAGE_LIMIT))?;
+    let mut answer = session.answer()?;
+    if answer.status == 100 {
+        let mut piece = vec![0; PIECE_BYTES];
+        while let length @ 1.. = image.read(&mut piece)? {
+            session.say(&piece[..length])?;
+        }
+        answer = session.answer()?;
+    }
+    taken(machine, &answer)
+}
+
+/// Whether a machine has taken an image; if not, each of its reasons is a line.
+fn taken(machine: &str, answer: &Answer) -> anyhow::Result<()> {
+    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let causes = status.pointer("/details/causes").and_then(Value::as_array);
+    match causes.filter(|causes| answer.status == 422 && !causes.is_empty()) {
+        None => api::text(answer).map(drop),
+        Some(causes) => {
+            let line =
+                |it: &Value| format!("\n  {}: {}", text(it, "/reason"), text(it, "/message"));
+            bail!("{machine} refuses the image{}", causes.iter().map(line).collect::<String>())
+        }
+    }
+}
+
+/// Waits until a machine says what it has.
+fn version_on(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> {
+    let version = progress::until(IMAGE_LIMIT, LOOK, || {
+        let object = api.read(&format!("{MACHINES}/{machine}"))?;
+        let slots = ["other", "running"].map(|slot| &object["status"]["os"][slot]);
+        let slot = slots.into_iter().find(|slot| text(slot, "/digest") == digest);
+        Ok(slot.map(|slot| text(slot, "/version").to_owned()))
+    })?;
+    let late = format!("{machine} does not say that it has the image; `podium logs {machine}` may");
+    version.ok_or_else(|| Exit::Late.because(late))
+}
+
+/// Tells how it goes, and gives how it has ended.
+fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
+    let (mut told, mut heard) = (Vec::new(), Instant::now());
+    let ended = progress::until(Duration::MAX, LOOK, || match read(api) {
+        Ok(Some(object)) => {
+            heard = Instant::now();
+            let lines = steps(&object);
+            lines.iter().filter(|line| !told.contains(*line)).for_each(progress::note);
+            told = lines;
+            end(&object, generation).transpose()
+        }
+        Ok(None) => bail!("somebody has taken the ClusterUpgrade away"),
+        // Whom we ask may be the one that reboots.
+        Err(error) if heard.elapsed() > SILENCE_LIMIT => Err(error),
+        Err(_) => Ok(None),
+    })?;
+    ended.context("it has not ended")
+}
+
+/// What is waited for, and how many machines have it.
+fn steps(object: &Value) -> Vec<String> {
+    let count = |pointer| object.pointer(pointer).and_then(Value::as_i64).unwrap_or_default();
+    let (updated, all) = (count("/status/updated"), count("/status/machines"));
+    let version = text(object, "/spec/version");
+    let waits = object.pointer("/status/waitsFor").and_then(Value::as_array);
+    let waits = waits.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned);
+    std::iter::once(format!("{updated} of {all} machines run {version}")).chain(waits).collect()
+}
+
+/// How it ended, if it has.
+fn end(object: &Value, generation: i64) -> Option<anyhow::Result<String>> {
+    let observed = object.pointer("/status/observedGeneration").and_then(Value::as_i64);
+    let conditions = object.pointer("/status/conditions").and_then(Value::as_array)?;
+    let is = |kind: &str, status: &str| {
+        conditions.iter().any(|it| it["type"] == kind && it["status"] == status)
+    };
+    if observed < Some(generation) || !is("Progressing", "False") {
+        return None;
+    }
+    let version = text(object, "/spec/version");
+    if is("Failed", "True") {
+        let failed = |pointer| text(object, pointer);
+        let (machine, reason) = (failed("/status/failed/machine"), failed("/status/failed/reason"));
+        return Some(Err(anyhow::anyhow!(
+            "{version} did not work on {machine} ({reason}); all machines run {} again",
+            text(object, "/status/before/version")
+        )));
+    }
+    let is_staged = object.pointer("/spec/apply") == Some(&json!(false));
+    Some(Ok(match is_staged {
+        true => format!("{version} is on all machines: podium upgrade --apply boots it"),
+        false => format!("all machines run {version}"),
+    }))
+}
+
+/// How far all are.
+fn draw(object: Option<&Value>, machines: &[Value]) -> String {
+    let mut lines = object.map(steps).unwrap_or_default();
+    if !lines.is_empty() {
+        lines.push(String::new());
+    }
+    for machine in machines {
+        let os = |field: &str| text(machine, &format!("/status/os/{field}"));
+        let name = text(machine, "/metadata/name");
+        let version = Some(os("running/version")).filter(|version| !version.is_empty());
+        let version = version.unwrap_or(text(machine, "/status/version"));
+        let other = match os("other/version") {
+            "" => String::new(),
+            other => format!("{other} in the other slot"),
+        };
+        let phase = match os("phase") {
+            phase @ ("Fetching" | "Refused" | "Booting" | "Trying" | "FellBack") => phase,
+            _ => "",
+        };
+        let line = format!("{name:8} {version:10} {phase:9} {other:28} {}", os("message"));
+        lines.push(line.trim_end().to_owned());
+    }
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_read_from_the_name_of_an_image() {
+        for (name, version) in [
+            ("https://example.com/v1/podium-0.2.0.efi", Some("0.2.0")),
+            ("registry.example:5000/podium:10.20.30@sha256:0011", Some("10.20.30")),
+            ("https://10.0.0.7/podium.efi", None),
+            ("registry.example/podium@sha256:0.1.2", None),
+        ] {
+            assert_eq!(version_in(name).as_deref(), version, "{name}");
+        }
+    }
+
+    fn machine(name: &str, votes: bool, ready: &str, os: Value) -> Value {
+        json!({"metadata": {"name": name}, "status": {
+            "voter": votes, "version": "0.1.0", "os": os,
+            "conditions": [{"type": "Ready", "status": ready}],
+        }})
+    }
+
+    #[test]
+    fn image_is_given_to_the_machine_that_is_missed_least() {
+        let mut machines = vec![machine("n1", true, "True", Value::Null)];
+        assert_eq!(choose(&machines, "n1").as_deref(), Some("n1"), "there is no other");
+        machines.push(machine("n2", true, "True", Value::Null));
+        assert_eq!(choose(&machines, "n1").as_deref(), Some("n2"));
+        machines.push(machine("n3", false, "Unknown", Value::Null));
+        machines.push(machine("n4", false, "True", Value::Null));
+        assert_eq!(choose(&machines, "n1").as_deref(), Some("n4"));
+    }
+
+    fn upgrade(progressing: &str, failed: Value) -> Value {
+        let has_failed = if failed.is_null() { "False" } else { "True" };
+        json!({"spec": {"version": "0.2.0", "apply": true}, "status": {
+            "observedGeneration": 3, "machines": 3, "updated": 1, "waitsFor": ["n2 boots 0.2.0"],
+            "before": {"version": "0.1.0"}, "failed": failed,
+            "conditions": [{"type": "Progressing", "status": progressing}, {"type": "Failed", "status": has_failed}],
+        }})
+    }
+
+    #[test]
+    fn picture_says_what_runs_and_what_is_waited_for() {
+        let running = json!({"running": {"version": "0.2.0"}, "other": {"version": "0.1.0"}, "phase": "Running"});
+        let booting = json!({"running": {"version": "0.1.0"}, "other": {"version": "0.2.0"}, "phase": "Booting"});
+        let machines = [
+            machine("n1", true, "True", running),
+            machine("n2", true, "True", booting),
+            machine("n3", true, "True", Value::Null),
+        ];
+        let expected = "\
+1 of 3 machines run 0.2.0
+n2 boots 0.2.0
+
+n1       0.2.0                0.1.0 in the other slot
+n2       0.1.0      Booting   0.2.0 in the other slot
+n3       0.1.0
+";
+        assert_eq!(draw(Some(&upgrade("True", Value::Null)), &machines), expected);
+    }
+
+    #[test]
+    fn end_is_told_when_it_is_that_of_what_was_asked_for() {
+        let told = |object: &Value, generation| {
+            let end = end(object, generation)?;
+            Some(end.unwrap_or_else(|error| error.to_string()))
+        };
+        let over = upgrade("False", Value::Null);
+        assert_eq!(told(&upgrade("True", Value::Null), 3), None);
+        assert_eq!(told(&over, 4), None, "that was the one before");
+        assert_eq!(told(&over, 3).as_deref(), Some("all machines run 0.2.0"));
+        let failed = upgrade("False", json!({"machine": "n2", "reason": "the API is silent"}));
+        let line = "0.2.0 did not work on n2 (the API is silent); all machines run 0.1.0 again";
+        assert_eq!(told(&failed, 3).as_deref(), Some(line));
+    }
+
+    #[test]
+    fn each_refusal_is_a_line() {
+        let cause =
+            json!({"reason": "firmware", "message": "none; podium down, then podium up --uefi"});
+        let body = json!({"details": {"causes": [cause]}}).to_string().into_bytes();
+        let refused = taken("n1", &Answer { status: 422, body }).expect_err("refused");
+        let expected = "n1 refuses the image\n  firmware: none; podium down, then podium up --uefi";
+        assert_eq!(refused.to_string(), expected);
+    }
+}

@@ -1,0 +1,230 @@
+//! `podium user`: people with a kubeconfig of their own.
+//!
+//! A user is a Person object, which the certificate names and without which it is good for nothing, and a binding for each role. The
+//! bindings belong to the Person, so all ends with one deletion.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use podium_qemu_tests::credentials::NewKey;
+use serde_json::{Value, json};
+
+use super::kubeconfig::portable;
+use super::objects::{list, text};
+use crate::connect::api::{self, escaped};
+use crate::connect::{Api, Where};
+use crate::exit::Exit;
+use crate::kubeconfig::{self, Context};
+use crate::output;
+
+const PEOPLE: &str = "/apis/podium.dev/v1/people";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Let a person in, and print their kubeconfig.
+    Add(New),
+    /// Show who is let in, and what they may do.
+    List(Where),
+    /// End a person's access at once, open connections too.
+    Remove(Person),
+}
+
+/// A person that there is.
+#[derive(Debug, Args)]
+pub(crate) struct Person {
+    /// The person's name.
+    #[arg(value_parser = user_name)]
+    user: String,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// A person that there is to be.
+#[derive(Debug, Args)]
+pub(crate) struct New {
+    #[command(flatten)]
+    person: Person,
+    /// What they may do: view, edit, admin, cluster-admin, or a ClusterRole of yours. May be given several times.
+    #[arg(long = "role", required = true)]
+    roles: Vec<String>,
+    /// Where they may do it; in the whole cluster if left out. May be given several times.
+    #[arg(long = "namespace")]
+    namespaces: Vec<String>,
+    /// Where the kubeconfig goes; it is printed if left out.
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
+    match command {
+        Command::Add(new) => add(&new.person.at.api(dir)?, new),
+        Command::List(at) => {
+            let api = at.api(dir)?;
+            let bindings = [
+                api.items(&format!("{RBAC}/clusterrolebindings"))?,
+                api.items(&format!("{RBAC}/rolebindings"))?,
+            ];
+            let people = people(&api.items(PEOPLE)?, &bindings.concat());
+            output::tell(&json!({"users": people}), draw(&people))
+        }
+        Command::Remove(Person { user, at }) => {
+            remove(&at.api(dir)?, user)?;
+            output::tell(&json!({"user": user}), format!("{user} is let in no more"))
+        }
+    }
+}
+
+fn add(api: &Api, new: &New) -> anyhow::Result<()> {
+    let name = &new.person.user;
+    for role in &new.roles {
+        let found = api.get(&format!("{RBAC}/clusterroles/{}", escaped(role)))?;
+        if found.status == 404 {
+            return Err(Exit::NotFound.because(format!(
+                "there is no role {role}; every cluster has view, edit, admin and cluster-admin"
+            )));
+        }
+        api::json(&found).with_context(|| format!("read the role {role}"))?;
+    }
+    let wanted =
+        json!({"apiVersion": "podium.dev/v1", "kind": "Person", "metadata": {"name": name}});
+    let user = api.send("POST", PEOPLE, &wanted).with_context(|| format!("add {name}"))?;
+    let handed = equip(api, new, text(&user, "/metadata/uid")).and_then(|config| {
+        let text = format!("{config:#}");
+        let Some(file) = &new.out else { return output::tell(&config, text) };
+        secret_file(file, &text)?;
+        let file = file.display().to_string();
+        output::tell(
+            &json!({"user": name, "kubeconfig": file}),
+            format!("{file} is {name}'s kubeconfig"),
+        )
+    });
+    handed.inspect_err(|_| {
+        // Half a person is none. Why it did not work is told, and this has the same reason if it does not either.
+        let _ = remove(api, name);
+    })
+}
+
+/// Gives a new person roles and a certificate; gives the kubeconfig.
+fn equip(api: &Api, new: &New, uid: &str) -> anyhow::Result<Value> {
+    let name = &new.person.user;
+    for role in &new.roles {
+        for (path, binding) in bindings(name, uid, role, &new.namespaces) {
+            api.send("POST", &path, &binding).with_context(|| format!("give {name} {role}"))?;
+        }
+    }
+    let NewKey { key_pem, request } = NewKey::make()?;
+    let path = format!("{PEOPLE}/{name}/certificate");
+    let answer = api.request("POST", &path, "application/pkcs10", &request)?;
+    let user = kubeconfig::user(&api::text(&answer).context("no certificate")?, &key_pem);
+    let context = Context { user, namespace: new.namespaces.first().cloned(), ..portable(api) };
+    Ok(context.document(&context.name, name))
+}
+
+/// What gives a person a role, and where each is made.
+fn bindings(name: &str, uid: &str, role: &str, namespaces: &[String]) -> Vec<(String, Value)> {
+    let binding = |kind: &str| {
+        let owner = json!({
+            "apiVersion": "podium.dev/v1", "kind": "Person", "name": name, "uid": uid,
+            "blockOwnerDeletion": true,
+        });
+        json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1", "kind": kind,
+            "metadata": {"name": format!("{name}:{role}"), "ownerReferences": [owner]},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+            "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": name}],
+        })
+    };
+    if namespaces.is_empty() {
+        return vec![(format!("{RBAC}/clusterrolebindings"), binding("ClusterRoleBinding"))];
+    }
+    let path = |namespace| format!("{RBAC}/namespaces/{namespace}/rolebindings");
+    namespaces.iter().map(|namespace| (path(namespace), binding("RoleBinding"))).collect()
+}
+
+/// The name is free again when the person's roles are gone.
+fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
+    let options = json!({"propagationPolicy": "Foreground"});
+    let answer = api.send("DELETE", &format!("{PEOPLE}/{name}"), &options);
+    answer.with_context(|| format!("remove {name}")).map(drop)
+}
+
+fn secret_file(path: &Path, content: &str) -> anyhow::Result<()> {
+    use std::io::Write as _;
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let mut options = std::fs::OpenOptions::new();
+    let file = options.write(true).create(true).truncate(true).mode(0o600).open(path);
+    let written = file.and_then(|mut file| file.write_all(content.as_bytes()));
+    written.with_context(|| format!("write {}", path.display()))
+}
+
+/// Each with their roles; one without a namespace holds everywhere.
+fn people(users: &[Value], bindings: &[Value]) -> Vec<Value> {
+    let person = |user: &Value| {
+        let name = text(user, "/metadata/name");
+        let is_of = |binding: &&Value| {
+            list(binding, "/subjects").iter().any(|it| it["kind"] == "User" && it["name"] == name)
+        };
+        let role = |it: &Value| json!({"role": it["roleRef"]["name"], "namespace": it["metadata"]["namespace"]});
+        let roles: Vec<Value> = bindings.iter().filter(is_of).map(role).collect();
+        let is_going = !text(user, "/metadata/deletionTimestamp").is_empty();
+        json!({"name": name, "roles": roles, "removed": is_going})
+    };
+    users.iter().map(person).collect()
+}
+
+fn draw(people: &[Value]) -> String {
+    let mut out = String::new();
+    for person in people {
+        let roles = list(person, "/roles").iter().map(|it| match text(it, "/namespace") {
+            "" => format!("{} everywhere", text(it, "/role")),
+            namespace => format!("{} in {namespace}", text(it, "/role")),
+        });
+        let roles = roles.collect::<Vec<_>>().join(", ");
+        let roles = if roles.is_empty() { "nothing" } else { &roles };
+        let roles = if person["removed"] == true { "let in no more" } else { roles };
+        out += &format!("{:24} {roles}\n", text(person, "/name"));
+    }
+    out
+}
+
+/// What can stand in a path as it is.
+fn user_name(text: &str) -> Result<String, String> {
+    let good = |it: char| it.is_ascii_alphanumeric() || "-._@+".contains(it);
+    if !text.is_empty() && text.len() <= 253 && text.chars().all(good) && !text.starts_with('.') {
+        Ok(text.to_owned())
+    } else {
+        Err("a name has letters, digits and any of -._@+".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_says_what_each_person_may_do_and_where() {
+        let users = ["anna", "bob", "carl"].map(|name| json!({"metadata": {"name": name}}));
+        let in_cluster = bindings("anna", "1", "view", &[]);
+        let in_namespaces = bindings("bob", "2", "edit", &["shop".to_owned(), "test".to_owned()]);
+        let mut all: Vec<Value> =
+            in_cluster.into_iter().chain(in_namespaces).map(|(_, binding)| binding).collect();
+        all[1]["metadata"]["namespace"] = json!("shop");
+        all[2]["metadata"]["namespace"] = json!("test");
+        let expected = "\
+anna                     view everywhere
+bob                      edit in shop, edit in test
+carl                     nothing
+";
+        assert_eq!(draw(&people(&users, &all)), expected);
+    }
+
+    #[test]
+    fn a_name_stays_in_its_path() {
+        for bad in ["", "a/b", "a b", "..", "a?b", "a%2fb"] {
+            assert!(user_name(bad).is_err(), "{bad:?}");
+        }
+        assert_eq!(user_name("anna@example.com"), Ok("anna@example.com".to_owned()));
+    }
+}

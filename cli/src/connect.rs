@@ -1,0 +1,215 @@
+//! Which cluster is meant: one way to say it, for every command that asks a cluster.
+//!
+//! The first of these that applies:
+//!
+//! 1. `--kubeconfig` or `--context`: as kubectl has them.
+//! 2. `--name` or `--credentials`: a folder with a cluster's secrets. A rig says itself where it is; others need `--endpoint`, which
+//!    alone means the folder `demo` if that is no rig's.
+//! 3. `$KUBECONFIG`.
+//! 4. The rig `demo`, if there is one here. Also if it is down: a command that was meant for it must not reach another cluster.
+//! 5. `~/.kube/config`.
+//!
+//! A command flattens [`Where`] into its options, and calls [`Where::api`]. Nothing here makes a file or a folder.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use podium_qemu_tests::credentials::Credentials;
+use podium_qemu_tests::layout::Layout;
+use podium_qemu_tests::node_api::{Https, cluster_authority};
+use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
+use serde_json::json;
+
+use crate::exit::Exit;
+use crate::kubeconfig::{self, Context};
+use crate::{cluster_name, progress, rig};
+
+pub(crate) mod api;
+mod login;
+mod servers;
+
+pub(crate) use api::Api;
+pub(crate) use servers::PORT;
+
+const HEADING: &str = "Which cluster";
+/// What the certificate of every machine's API names.
+const COMMON_NAME: &str = "kubernetes";
+
+/// Which cluster.
+#[derive(Debug, Args)]
+pub(crate) struct Where {
+    /// A kubeconfig; if left out `$KUBECONFIG`, the rig `demo` if there is one, or `~/.kube/config`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "credentials"], help_heading = HEADING)]
+    kubeconfig: Option<PathBuf>,
+    /// A context of the kubeconfig; its current one if left out.
+    #[arg(long, conflicts_with_all = ["name", "credentials"], help_heading = HEADING)]
+    context: Option<String>,
+    #[command(flatten)]
+    secrets: Secrets,
+}
+
+/// A cluster by the folder with its token and its administrator's key.
+#[derive(Debug, Args)]
+pub(crate) struct Secrets {
+    /// A rig, or a cluster of `podium cluster new`.
+    #[arg(long, value_parser = cluster_name, help_heading = HEADING)]
+    name: Option<String>,
+    /// The machine to ask, as `10.0.2.11` or `10.0.2.11:6443`; of several, with commas, the first that answers.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', help_heading = HEADING)]
+    endpoint: Vec<String>,
+    /// The folder with the cluster's token and key; `clusters/<name>` in the folder of `--dir` if left out.
+    #[arg(long, value_name = "FOLDER", help_heading = HEADING)]
+    credentials: Option<PathBuf>,
+}
+
+impl Where {
+    /// The cluster's API.
+    pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
+        if !self.is_by_kubeconfig(dir) {
+            return self.secrets.api(dir);
+        }
+        let mut context = self.read_context()?;
+        if !self.secrets.endpoint.is_empty() {
+            context.set_servers(&servers::urls(&self.secrets.endpoint)?);
+        }
+        Api::new(context)
+    }
+
+    /// The rig that the cluster runs in, if it is one of this folder and no machine is named by its address.
+    pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
+        if !self.is_by_kubeconfig(dir) {
+            return self.secrets.rig(dir);
+        }
+        let context = self.read_context().ok().filter(|_| self.secrets.endpoint.is_empty())?;
+        let rig = rig::find(dir, &cluster_name(&context.name).ok()?)?;
+        let own = kubeconfig::read(&[rig.kubeconfig()], None).ok()?;
+        (own.cluster == context.cluster).then_some(rig)
+    }
+
+    fn is_by_kubeconfig(&self, dir: &Path) -> bool {
+        let Secrets { name, endpoint, credentials } = &self.secrets;
+        if self.kubeconfig.is_some() || self.context.is_some() {
+            return true;
+        }
+        let is_rig = rig::find(dir, rig::DEFAULT).is_some();
+        let is_elsewhere = !is_rig && !endpoint.is_empty() && self.secrets.folder(dir).exists();
+        if name.is_some() || credentials.is_some() || is_elsewhere {
+            return false;
+        }
+        !kubeconfig::named_files().is_empty() || !is_rig
+    }
+
+    fn read_context(&self) -> anyhow::Result<Context> {
+        kubeconfig::read(&kubeconfig::files(self.kubeconfig.as_deref()), self.context.as_deref())
+    }
+}
+
+impl Secrets {
+    /// Those of a rig.
+    pub(crate) fn of(rig: &Layout) -> Self {
+        Self { name: Some(rig.name().to_owned()), endpoint: Vec::new(), credentials: None }
+    }
+
+    /// The cluster's name.
+    pub(crate) fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or(rig::DEFAULT)
+    }
+
+    /// The rig of this name, unless a machine is named by its address.
+    pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
+        rig::find(dir, self.name()).filter(|_| self.endpoint.is_empty())
+    }
+
+    /// The cluster's API, for its administrator. A node says what the cluster's authority is, and proves it by the token.
+    pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
+        let (name, folder) = (self.name(), self.folder(dir));
+        let credentials = Credentials::open(&folder).map_err(|error| {
+            Exit::Unreachable.because(format!(
+                "cluster {name} has no secrets here ({error:#}): name their folder with --credentials, or a kubeconfig's \
+                 cluster with --context; `podium up --name {name}` makes a rig"
+            ))
+        })?;
+        let mut urls = match self.rig(dir) {
+            Some(rig) => vec![format!("https://{}", rig::control::status(&rig)?.api)],
+            None => servers::urls(&self.endpoint)?,
+        };
+        if urls.is_empty() {
+            return Err(Exit::Unreachable.because(format!(
+                "where are the machines of cluster {name}? Name one with --endpoint; after `podium kubeconfig --merge --name {name} \
+                 --endpoint ADDRESS` neither is needed"
+            )));
+        }
+        let (all, token) = (servers::resolve(&urls)?, credentials.token().to_vec());
+        let ask = move |server: &servers::Server| cluster_authority(server.address, &token);
+        let found = progress::during(api::WAITING, || servers::first(&all, 0, ask));
+        let (answers, authority) = found.with_context(|| api::silent(name))?;
+        // Each of these URLs is one address. kubectl knows only the first.
+        urls.rotate_left(answers);
+        let mut context = Context {
+            name: name.to_owned(),
+            cluster: json!({"certificate-authority-data": kubeconfig::data(&authority)}),
+            user: kubeconfig::user(&credentials.certificate_pem()?, &credentials.key_pem()?),
+            namespace: None,
+        };
+        if progress::during(api::WAITING, || is_disguised(all[answers].address, &authority)) {
+            context.cluster["tls-server-name"] = json!(COMMON_NAME);
+        }
+        context.set_servers(&urls);
+        Api::new(context)
+    }
+
+    fn folder(&self, dir: &Path) -> PathBuf {
+        self.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(self.name()))
+    }
+}
+
+/// Whether a machine is reached at an address that its certificate does not name: a cloud's public one, or a balancer's.
+fn is_disguised(address: SocketAddr, authority: &str) -> bool {
+    let session = Https::new(address, &address.ip().to_string(), authority)
+        .and_then(|https| https.session_within(api::READ_LIMIT));
+    let Err(error) = session else { return false };
+    let cause = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    matches!(
+        cause.and_then(|cause| cause.downcast_ref::<rustls::Error>()),
+        Some(rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use rustls::pki_types::PrivatePkcs8KeyDer;
+    use rustls::{ServerConfig, ServerConnection};
+
+    use super::*;
+
+    #[test]
+    fn an_address_that_the_certificate_does_not_name_is_noticed() {
+        for (name, expected) in [("127.0.0.1", false), (COMMON_NAME, true)] {
+            let made =
+                rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
+            let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let config = ServerConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .and_then(|it| {
+                    it.with_no_client_auth()
+                        .with_single_cert(vec![made.cert.der().clone()], key.into())
+                })
+                .expect("a config");
+            let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+            let address = listener.local_addr().expect("bound");
+            let server = std::thread::spawn(move || {
+                let (mut socket, _) = listener.accept().expect("a client");
+                let _ =
+                    ServerConnection::new(Arc::new(config)).expect("TLS").complete_io(&mut socket);
+            });
+            assert_eq!(is_disguised(address, &made.cert.pem()), expected, "{name}");
+            server.join().expect("served");
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! A cluster's API, at whichever of its servers answers.
+//!
+//! The server that has answered is asked first the next time. A read that breaks off is tried once more, at the next server; a write is
+//! never sent twice, unless it was refused for a token that has expired.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use podium_qemu_tests::node_api::{Answer, Events, Https, Session};
+use serde_json::Value;
+
+use super::login::Login;
+use super::servers::{self, Server};
+use crate::exit::Exit;
+use crate::kubeconfig::Context;
+use crate::progress;
+
+/// What is said while an answer takes long.
+pub(super) const WAITING: &str = "waiting for the cluster";
+/// For a handshake, and for a read. An emulated machine that is busy answers in seconds.
+pub(super) const READ_LIMIT: Duration = Duration::from_secs(20);
+/// The API gives up on a request after a minute, and says so.
+const WRITE_LIMIT: Duration = Duration::from_secs(90);
+/// A page of the largest objects is less.
+const ANSWER_BYTES_MAX: usize = 1 << 30;
+/// As kubectl has it.
+const PAGE: usize = 500;
+/// A million objects: a list that goes on behind them has no end.
+const PAGES_MAX: usize = 2000;
+
+/// A cluster's API.
+pub(crate) struct Api {
+    context: Context,
+    servers: Vec<Server>,
+    /// Which of them is asked first.
+    current: AtomicUsize,
+    login: Mutex<Login>,
+}
+
+impl Api {
+    /// Signs in, and asks nothing yet.
+    pub(super) fn new(context: Context) -> anyhow::Result<Self> {
+        let servers =
+            servers::resolve(&context.servers()).with_context(|| silent(&context.name))?;
+        let login = Mutex::new(Login::of(&context)?);
+        Ok(Self { context, servers, current: AtomicUsize::new(0), login })
+    }
+
+    /// The cluster and who asks it, as a kubeconfig has them.
+    pub(crate) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    /// The URL of the server that has answered last.
+    pub(crate) fn url(&self) -> String {
+        let current = self.current.load(Ordering::Relaxed) % self.servers.len();
+        let Server { host, prefix, .. } = &self.servers[current];
+        format!("https://{host}{prefix}")
+    }
+
+    /// Where a command looks that names no namespace.
+    pub(crate) fn namespace(&self) -> &str {
+        self.context.namespace.as_deref().unwrap_or("default")
+    }
+
+    /// GETs `path`; a refusal is an answer too.
+    pub(crate) fn get(&self, path: &str) -> anyhow::Result<Answer> {
+        self.request("GET", path, "application/json", &[])
+    }
+
+    /// An object; a refusal is an error.
+    pub(crate) fn read(&self, path: &str) -> anyhow::Result<Value> {
+        json(&self.get(path)?)
+    }
+
+    /// All objects of a list, page by page.
+    pub(crate) fn items(&self, path: &str) -> anyhow::Result<Vec<Value>> {
+        let first = format!("{path}{}limit={PAGE}", if path.contains('?') { '&' } else { '?' });
+        let (mut all, mut next) = (Vec::new(), first.clone());
+        progress::during(WAITING, || {
+            for _ in 0..PAGES_MAX {
+                let mut page = self.read(&next)?;
+                let items = page.get_mut("items").and_then(Value::as_array_mut);
+                all.extend(items.map(std::mem::take).unwrap_or_default());
+                match page["metadata"]["continue"].as_str().filter(|it| !it.is_empty()) {
+                    Some(token) => next = format!("{first}&continue={}", escaped(token)),
+                    None => return Ok(std::mem::take(&mut all)),
+                }
+            }
+            anyhow::bail!("the list {path} has no end")
+        })
+    }
+
+    /// Writes an object, or nothing if it is null; a refusal is an error.
+    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let kind =
+            if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        json(&self.request(method, path, kind, body.as_bytes())?)
+    }
+
+    /// One request with a body of this media type.
+    pub(crate) fn request(
+        &self,
+        method: &str,
+        path: &str,
+        kind: &str,
+        body: &[u8],
+    ) -> anyhow::Result<Answer> {
+        let headers = format!("Content-Type: {kind}\r\nContent-Length: {}\r\n", body.len());
+        let ask = || progress::during(WAITING, || self.exchange(method, path, &headers, body));
+        let answer = ask()?;
+        if answer.status != 401 || !Login::can_change(&self.context) {
+            return Ok(answer);
+        }
+        let login = Login::of(&self.context)?;
+        *self.login.lock().unwrap_or_else(PoisonError::into_inner) = login;
+        ask()
+    }
+
+    /// An answer that goes on for as long as it likes; the inner error is one that has an end, or a refusal.
+    pub(crate) fn follow(&self, path: &str) -> anyhow::Result<Result<Events, Answer>> {
+        progress::during(WAITING, || self.begin("GET", path, "", None)?.events())
+    }
+
+    /// Sends a request's head, with these lines more. From then on nothing is waited for longer than `limit`.
+    pub(crate) fn begin(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        limit: Option<Duration>,
+    ) -> anyhow::Result<Session> {
+        ensure!(path.bytes().all(|it| it.is_ascii_graphic()), "{path:?} names nothing");
+        let Login { tls, token } =
+            self.login.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
+        let connect = move |server: &Server| {
+            let name = name.as_deref().unwrap_or(&server.name);
+            Https::with_config(server.address, name, tls.clone())?.session_within(READ_LIMIT)
+        };
+        let found = servers::first(&self.servers, self.current.load(Ordering::Relaxed), connect);
+        let (index, mut session) = found.with_context(|| silent(&self.context.name))?;
+        self.current.store(index, Ordering::Relaxed);
+        session.limit(limit, ANSWER_BYTES_MAX)?;
+        let Server { host, prefix, .. } = &self.servers[index];
+        let token = token.map(|it| format!("Authorization: Bearer {it}\r\n")).unwrap_or_default();
+        let head = format!(
+            "{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nUser-Agent: podium/{}\r\n{token}{headers}\r\n",
+            env!("CARGO_PKG_VERSION")
+        );
+        session.say(head.as_bytes()).map_err(|error| self.broken(method, &error))?;
+        Ok(session)
+    }
+
+    fn exchange(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &[u8],
+    ) -> anyhow::Result<Answer> {
+        let reads = method == "GET";
+        let limit = if reads { READ_LIMIT } else { WRITE_LIMIT };
+        let mut may_repeat = reads && self.servers.len() > 1;
+        loop {
+            let mut session = self.begin(method, path, headers, Some(limit))?;
+            match session.say(body).and_then(|()| session.answer()) {
+                Ok(answer) => return Ok(answer),
+                Err(error) if !may_repeat => return Err(self.broken(method, &error)),
+                Err(_) => may_repeat = false,
+            }
+            self.current.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn broken(&self, method: &str, error: &anyhow::Error) -> anyhow::Error {
+        let next = match method {
+            "GET" => "try again",
+            _ => "it may have done what was asked: look before you ask again",
+        };
+        let (name, why) = (&self.context.name, servers::words(error));
+        Exit::Unreachable.because(format!("cluster {name} has not answered ({why}); {next}"))
+    }
+}
+
+/// A successful answer's object.
+pub(crate) fn json(answer: &Answer) -> anyhow::Result<Value> {
+    serde_json::from_str(&text(answer)?).context("the cluster's answer is no JSON")
+}
+
+/// A successful answer's text; what is refused is an error in the API's words.
+pub(crate) fn text(answer: &Answer) -> anyhow::Result<String> {
+    let text = String::from_utf8_lossy(&answer.body).into_owned();
+    if (200..300).contains(&answer.status) {
+        return Ok(text);
+    }
+    let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
+    let words = refusal["message"].as_str();
+    let words = words.map_or_else(|| format!("HTTP {}", answer.status), str::to_owned);
+    Err(match answer.status {
+        401 => Exit::Denied.because(format!(
+            "the cluster does not know you ({words}): sign in again, or ask an administrator for a new kubeconfig"
+        )),
+        403 => Exit::Denied
+            .because(format!("{words}; `kubectl auth can-i --list` says what you may do")),
+        404 => Exit::NotFound.because(words),
+        503 => Exit::Trouble.because(words),
+        _ => Exit::Failed.because(words),
+    })
+}
+
+/// A value in a query (RFC 3986, 2.3).
+pub(crate) fn escaped(value: &str) -> String {
+    let escape = |byte: u8| match byte {
+        b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
+        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    value.bytes().map(escape).collect()
+}
+
+/// What is said when no server answers.
+pub(super) fn silent(name: &str) -> String {
+    format!("cluster {name} is not reached (--endpoint names another of its machines)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_is_told_in_the_apis_words_and_has_its_code() {
+        let answer = |status, body: &str| Answer { status, body: body.as_bytes().to_vec() };
+        assert_eq!(text(&answer(200, "[    0.1] hi\n")).expect("a log"), "[    0.1] hi\n");
+        let refused = |status, body| text(&answer(status, body)).expect_err("refused");
+        let message = r#"{"kind":"Status","message":"2 boots of n2 are kept"}"#;
+        assert_eq!(refused(400, message).to_string(), "2 boots of n2 are kept");
+        assert_eq!(refused(502, "<html>").to_string(), "HTTP 502");
+        let codes = [400, 401, 403, 404, 503].map(|status| Exit::of(&refused(status, message)));
+        assert_eq!(codes.map(|code| code as u8), [1, 4, 4, 5, 6]);
+    }
+
+    #[test]
+    fn a_value_stays_in_its_query() {
+        assert_eq!(escaped("a+b/c=&d-é"), "a%2Bb%2Fc%3D%26d-%C3%A9");
+    }
+}

@@ -1,0 +1,146 @@
+//! Whom a kubeconfig trusts, and how its user proves who they are: a certificate, a token, or a plug-in that makes either.
+//!
+//! Plug-ins speak `client.authentication.k8s.io`. One has all the time that it wants: a person may be signing in.
+
+use std::io::{IsTerminal as _, Read as _};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use podium_qemu_tests::node_api::any_server;
+use rustls::client::WantsClientCert;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+use serde_json::{Value, json};
+
+use crate::exit::Exit;
+use crate::kubeconfig::{Context, pem};
+
+/// To pass over one of these would be to ask as somebody else, or by another way, than the file says.
+const REFUSED: [&str; 7] =
+    ["proxy-url", "auth-provider", "username", "as", "as-uid", "as-groups", "as-user-extra"];
+/// A token or a certificate has some kilobytes.
+const PLUG_IN_BYTES_MAX: u64 = 1 << 20;
+
+/// What goes into each connection, and each request.
+#[derive(Clone)]
+pub(super) struct Login {
+    pub(super) tls: ClientConfig,
+    pub(super) token: Option<String>,
+}
+
+impl Login {
+    /// Reads the files, and runs the plug-in.
+    pub(super) fn of(Context { cluster, user, .. }: &Context) -> anyhow::Result<Self> {
+        let is_set = |field: &&str| !cluster[*field].is_null() || !user[*field].is_null();
+        if let Some(field) = REFUSED.into_iter().find(is_set) {
+            bail!(
+                "the kubeconfig has `{field}`, which podium does not follow: take a context without it"
+            );
+        }
+        let mut certificate = pem(user, "client-certificate")?.zip(pem(user, "client-key")?);
+        let mut token = match user["tokenFile"].as_str() {
+            Some(file) => Some(std::fs::read_to_string(file).with_context(|| file.to_owned())?),
+            None => user["token"].as_str().map(str::to_owned),
+        };
+        if user["exec"].is_object() && token.is_none() && certificate.is_none() {
+            let made = plug_in(&user["exec"], cluster)
+                .map_err(|error| Exit::Denied.because(format!("{error:#}")))?;
+            let field = |name: &str| made[name].as_str().map(str::to_owned);
+            token = field("token");
+            certificate = field("clientCertificateData").zip(field("clientKeyData"));
+        }
+        let token = token.map(|token| token.trim().to_owned());
+        let fits = token.iter().flat_map(|it| it.bytes()).all(|it| it.is_ascii_graphic());
+        ensure!(fits, "the token has spaces or control characters in it");
+        let tls = match certificate {
+            None => trust(cluster)?.with_no_client_auth(),
+            Some((chain, key)) => trust(cluster)?.with_client_auth_cert(
+                certificates(&chain).context("the user's certificate")?,
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).context("the user's key")?,
+            )?,
+        };
+        Ok(Self { tls, token })
+    }
+
+    /// Whether asking again may give another.
+    pub(super) fn can_change(Context { user, .. }: &Context) -> bool {
+        user["exec"].is_object() || user["tokenFile"].is_string()
+    }
+}
+
+fn trust(cluster: &Value) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let is_insecure = cluster["insecure-skip-tls-verify"] == true;
+    let trusted = match pem(cluster, "certificate-authority")? {
+        Some(_) if is_insecure => {
+            bail!(
+                "the kubeconfig has both an authority and `insecure-skip-tls-verify`: take one out"
+            )
+        }
+        Some(authority) => certificates(&authority).context("the cluster's authority")?,
+        None if is_insecure => {
+            return Ok(builder.dangerous().with_custom_certificate_verifier(any_server()));
+        }
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted);
+    Ok(builder.with_root_certificates(roots))
+}
+
+fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    ensure!(!all.is_empty(), "no certificate in PEM");
+    Ok(all)
+}
+
+/// The `status` of the ExecCredential that the program prints.
+fn plug_in(exec: &Value, cluster: &Value) -> anyhow::Result<Value> {
+    let program = exec["command"].as_str().context("the kubeconfig's `exec` has no command")?;
+    let mut child = command(program, exec, cluster).spawn().map_err(|error| {
+        let hint = exec["installHint"].as_str().unwrap_or("Install it, or take another context.");
+        anyhow::anyhow!("the kubeconfig signs in by {program}: {error}. {hint}")
+    })?;
+    let mut said = Vec::new();
+    child.stdout.take().context("no pipe")?.take(PLUG_IN_BYTES_MAX).read_to_end(&mut said)?;
+    let ended = child.wait()?;
+    ensure!(ended.success(), "{program}, by which the kubeconfig signs in, has failed ({ended})");
+    let mut credential: Value = serde_json::from_slice(&said).unwrap_or_default();
+    let has = |field: &str| credential["status"][field].is_string();
+    ensure!(
+        credential["apiVersion"] == exec["apiVersion"]
+            && (has("token") || has("clientCertificateData")),
+        "{program} has printed no ExecCredential of {} with a token or a certificate",
+        exec["apiVersion"]
+    );
+    Ok(credential["status"].take())
+}
+
+fn command(program: &str, exec: &Value, cluster: &Value) -> Command {
+    let interactive = exec["interactiveMode"] != "Never" && std::io::stdin().is_terminal();
+    let mut info = json!({
+        "apiVersion": exec["apiVersion"], "kind": "ExecCredential", "spec": {"interactive": interactive},
+    });
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    if exec["provideClusterInfo"] == true {
+        info["spec"]["cluster"] = cluster.clone();
+        let extensions = list(&cluster["extensions"]);
+        let own = extensions.iter().find(|it| it["name"] == "client.authentication.k8s.io/exec");
+        if let Some(own) = own {
+            info["spec"]["cluster"]["config"] = own["extension"].clone();
+        }
+    }
+    let (arguments, variables) = (list(&exec["args"]), list(&exec["env"]));
+    let mut command = Command::new(program);
+    command
+        .args(arguments.iter().filter_map(Value::as_str))
+        .envs(variables.iter().filter_map(|it| it["name"].as_str().zip(it["value"].as_str())))
+        .env("KUBERNETES_EXEC_INFO", info.to_string())
+        .stdin(if interactive { Stdio::inherit() } else { Stdio::null() })
+        .stdout(Stdio::piped());
+    command
+}

@@ -1,0 +1,57 @@
+//! `podium capture`: what passes between a rig's machines, for tcpdump and Wireshark.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use clap::Args;
+use podium_qemu_tests::layout::Layout;
+use podium_qemu_tests::links::End;
+use serde_json::json;
+
+use crate::rig::Name;
+use crate::rig::control::{self, Event, Request};
+use crate::{output, progress};
+
+/// How long Ctrl-C may go unnoticed.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What to capture.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    name: Name,
+    /// Between whom: machines, or `host`; everybody if left out.
+    between: Vec<End>,
+    /// The file to write, in libpcap's format.
+    #[arg(long, default_value = "podium.pcap")]
+    out: PathBuf,
+    /// For how long; until Ctrl-C if left out.
+    #[arg(long)]
+    seconds: Option<u64>,
+}
+
+/// Captures until the time is over or Ctrl-C comes, and writes the file.
+pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
+    let layout = Layout::new(dir, &options.name.name)?;
+    let id = match control::ask(&layout, &Request::Capture { between: options.between })? {
+        Event::Capturing { id } => id,
+        other => return Err(control::unexpected(&other)),
+    };
+    let stop = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(signal_hook::consts::SIGINT, Arc::clone(&stop))?;
+    let limit = options.seconds.map_or(Duration::MAX, Duration::from_secs);
+    progress::during("capturing; Ctrl-C ends it", || {
+        progress::until(limit, PAUSE, || Ok(stop.load(Ordering::Relaxed).then_some(())))
+    })?;
+    let out = std::path::absolute(&options.out)?;
+    let (frames, missed) = match control::ask(&layout, &Request::EndCapture { id, out })? {
+        Event::Captured { frames, missed } => (frames, missed),
+        other => return Err(control::unexpected(&other)),
+    };
+    let file = options.out.display().to_string();
+    let more = if missed > 0 { format!("\n{missed} more did not fit") } else { String::new() };
+    let value = json!({"file": file, "frames": frames, "missed": missed});
+    output::tell(&value, format!("{frames} frames in {file}{more}"))
+}

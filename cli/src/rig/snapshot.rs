@@ -1,0 +1,150 @@
+//! `podium snapshot`: a running cluster, saved, and clusters that go on from there.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use podium_qemu_tests::layout::Layout;
+use podium_qemu_tests::snapshot::{self, LoadOptions};
+use podium_qemu_tests::{Cluster, Snapshot};
+use serde_json::json;
+
+use crate::cluster::load::Archives;
+use crate::exit::Exit;
+use crate::rig::control::{self, Event, Request};
+use crate::rig::{Name, up};
+use crate::{cluster_name, output, progress};
+
+/// What to do with a snapshot.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Save a running cluster: machines, disks and network. It stands still for some seconds, and goes on.
+    Save(Save),
+    /// Start a cluster of another name that goes on where a saved one was; as often as wanted.
+    Load(Load),
+    /// Show what is saved.
+    List,
+    /// Delete a snapshot. Clusters that were started from it need it no more.
+    Remove {
+        /// Its name.
+        #[arg(value_parser = cluster_name)]
+        snapshot: String,
+    },
+}
+
+/// Which cluster, and what the snapshot is called.
+#[derive(Debug, Args)]
+pub(crate) struct Save {
+    #[command(flatten)]
+    name: Name,
+    /// The snapshot's name.
+    #[arg(value_parser = cluster_name)]
+    snapshot: String,
+}
+
+/// Which snapshot, and what the new cluster is called.
+#[derive(Debug, Args)]
+pub(crate) struct Load {
+    #[command(flatten)]
+    pub(crate) name: Name,
+    /// The snapshot's name.
+    #[arg(value_parser = cluster_name)]
+    snapshot: String,
+    /// The folder of the image that its machines have booted; `image` in the folder of `--dir` if left out.
+    #[arg(long)]
+    image: Option<PathBuf>,
+    /// The port of 127.0.0.1 for the cluster's API, at whichever machine answers; any free one if left out.
+    #[arg(long, default_value_t = 0)]
+    port: u16,
+    /// Put the cluster into your kubeconfig, until `podium down --delete`.
+    #[arg(long)]
+    merge: bool,
+}
+
+impl Load {
+    /// The cluster, with its machines going on.
+    pub(crate) fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
+        let snapshot = Snapshot::open(&layout.snapshots().join(&self.snapshot))?;
+        let image = self.image.clone().unwrap_or_else(|| layout.default_image());
+        snapshot.load(&LoadOptions { api_port: self.port, ..LoadOptions::new(layout, image) })
+    }
+
+    fn words(&self) -> Vec<OsString> {
+        let mut words: Vec<OsString> = vec!["load".into(), self.snapshot.clone().into()];
+        words.extend(["--name".into(), self.name.name.clone().into()]);
+        words.extend(["--port".into(), self.port.to_string().into()]);
+        if let Some(image) = &self.image {
+            words.extend(["--image".into(), image.into()]);
+        }
+        words
+    }
+}
+
+/// Does it.
+pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Save(save) => save_cluster(&Layout::new(dir, &save.name.name)?, &save.snapshot),
+        Command::Load(load) => up::start(
+            dir,
+            &Layout::new(dir, &load.name.name)?,
+            load.words(),
+            load.merge,
+            &Archives::default(),
+        ),
+        Command::List => list(&Layout::new(dir, "")?.snapshots()),
+        Command::Remove { snapshot } => remove(&Layout::new(dir, "")?.snapshots(), &snapshot),
+    }
+}
+
+fn save_cluster(layout: &Layout, name: &str) -> anyhow::Result<()> {
+    let (started, folder) = (Instant::now(), layout.snapshots().join(name));
+    let request = Request::Save { folder: folder.clone() };
+    match progress::during("saving", || control::ask(layout, &request))? {
+        Event::Done => {}
+        other => return Err(control::unexpected(&other)),
+    }
+    let bytes = Snapshot::open(&folder)?.size_bytes()?;
+    let words = format!(
+        "{name} is saved: {} MiB in {:.1}s\n\n  podium snapshot load {name} --name {}-again",
+        bytes >> 20,
+        started.elapsed().as_secs_f64(),
+        layout.name()
+    );
+    output::tell(&json!({"name": name, "bytes": bytes}), words)
+}
+
+fn list(folder: &Path) -> anyhow::Result<()> {
+    let mut all = Vec::new();
+    let mut words = format!("{:20} {:>8} {:>8}  SAVED\n", "NAME", "MACHINES", "MIB");
+    for (name, found) in snapshot::list(folder)? {
+        match found {
+            Ok(it) => {
+                let (machines, bytes, saved) = (it.machines(), it.size_bytes()?, it.saved_at());
+                all.push(
+                    json!({"name": name, "machines": machines, "bytes": bytes, "saved": saved}),
+                );
+                let saved = saved.strftime("%Y-%m-%d %H:%M:%S UTC");
+                words += &format!("{name:20} {machines:>8} {:>8}  {saved}\n", bytes >> 20);
+            }
+            Err(error) => {
+                all.push(json!({"name": name, "error": format!("{error:#}")}));
+                words += &format!("{name:20} cannot be read: {error:#}\n");
+            }
+        }
+    }
+    output::tell(&json!({"snapshots": all}), words)
+}
+
+fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
+    let folder = snapshots.join(name);
+    if !folder.exists() {
+        let words =
+            format!("there is no snapshot {name}; `podium snapshot list` shows what there is");
+        return Err(Exit::NotFound.because(words));
+    }
+    progress::during("deleting", || std::fs::remove_dir_all(&folder))
+        .with_context(|| format!("remove {}", folder.display()))?;
+    output::tell(&json!({"name": name}), "")
+}

@@ -1,0 +1,301 @@
+//! `podium up` and `podium down`, and what `up` shares with `snapshot load`.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use podium_image::bundle::Bundle;
+use podium_qemu_tests::ClusterOptions;
+use podium_qemu_tests::boot::Firmware;
+use podium_qemu_tests::cluster::Application;
+use podium_qemu_tests::cluster::forward::PortForward;
+use podium_qemu_tests::layout::Layout;
+use serde_json::json;
+
+use crate::cluster::load::Archives;
+use crate::connect::Secrets;
+use crate::kubeconfig::merge;
+use crate::rig::control::{self, Connection, Event, Request};
+use crate::rig::{self, Name};
+use crate::{output, progress};
+
+/// What the supervisor has said, in the cluster's folder.
+pub(super) const SUPERVISOR_LOG: &str = "supervisor.log";
+/// The supervisor only has to bind a socket.
+const SUPERVISOR_LIMIT: Duration = Duration::from_secs(30);
+
+/// What to boot.
+#[derive(Debug, Args, Clone)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    pub(crate) name: Name,
+    /// How many machines.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(crate) nodes: u16,
+    /// Memory of each machine, in MiB.
+    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(128..))]
+    pub(crate) memory: u32,
+    /// Virtual processors of each machine.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(crate) cpus: u32,
+    /// Boot the disk image through UEFI firmware, as a real machine does, instead of QEMU's quicker way.
+    #[arg(long)]
+    pub(crate) uefi: bool,
+    /// The image's folder; `image` in the folder of `--dir` if left out.
+    #[arg(long)]
+    pub(crate) image: Option<PathBuf>,
+    /// The port of 127.0.0.1 for the cluster's API, at whichever machine answers; any free one if left out.
+    #[arg(long, default_value_t = 0)]
+    pub(crate) port: u16,
+    /// A port of 127.0.0.1 that leads to a port of the machines, such as 8080:30080 for a Service's `nodePort`; may be repeated.
+    #[arg(long = "forward", value_name = "PORT:NODEPORT")]
+    pub(crate) forwards: Vec<PortForward>,
+    /// How many machines form the cluster; the others join it. Three, or all if there are fewer, if left out.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
+    pub(crate) expect: Option<u32>,
+    /// What decides which frames bad links lose, double and hold back; random if left out.
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// A file with manifests that the new cluster applies by itself; may be given more than once.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) apply: Vec<PathBuf>,
+    /// A file with images for them, as `docker save` writes it; may be given more than once.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) image_archive: Vec<PathBuf>,
+    /// Images that all machines get when the cluster is ready, as by `podium load`; may be given more than once.
+    #[arg(long, value_name = "ARCHIVE")]
+    load: Vec<PathBuf>,
+    /// Start no registry, whose programs and images come from Debian the first time.
+    #[arg(long, conflicts_with = "image_archive")]
+    no_registry: bool,
+    /// A folder of `podium bundle`: its image is booted, its manifests applied and its images loaded, without a registry.
+    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["image", "image_archive"])]
+    bundle: Option<PathBuf>,
+    /// Put the cluster into your kubeconfig as the current context, until `podium down --delete`.
+    #[arg(long)]
+    merge: bool,
+}
+
+/// What to end.
+#[derive(Debug, Args)]
+pub(crate) struct Down {
+    #[command(flatten)]
+    name: Name,
+    /// Cut the power instead of shutting down.
+    #[arg(long)]
+    force: bool,
+    /// Delete the cluster's disks and secrets afterwards, and take it out of the kubeconfigs that it was merged into.
+    #[arg(long)]
+    delete: bool,
+}
+
+impl Options {
+    /// The rig's options.
+    pub(crate) fn cluster(&self, layout: Layout) -> ClusterOptions {
+        let image = self.image.clone().unwrap_or_else(|| layout.default_image());
+        ClusterOptions {
+            machines: self.nodes,
+            memory_mebibytes: self.memory,
+            processors: self.cpus,
+            firmware: if self.uefi { Firmware::Uefi } else { Firmware::Direct },
+            api_port: self.port,
+            expect: self.expect,
+            seed: self.seed,
+            registry: !self.no_registry,
+            application: Application {
+                manifests: self.apply.clone(),
+                image_archives: self.image_archive.clone(),
+            },
+            ..ClusterOptions::new(layout, image)
+        }
+    }
+
+    /// With the parts of the bundle in its place. A cluster that has formed before has its manifests.
+    fn unbundled(&self, is_new: bool) -> anyhow::Result<Self> {
+        let mut options = self.clone();
+        if let Some(folder) = options.bundle.take() {
+            let bundle = progress::during("checking the bundle", || Bundle::open(&folder))?;
+            (options.image, options.no_registry) = (Some(bundle.image), true);
+            options.apply.extend(bundle.manifests.filter(|_| is_new));
+            options.load.extend(bundle.containers);
+        }
+        Ok(options)
+    }
+
+    fn words(&self) -> Vec<OsString> {
+        let mut words: Vec<OsString> =
+            vec!["up".into(), "--name".into(), self.name.name.clone().into()];
+        let numbers = [
+            ("--nodes", self.nodes.to_string()),
+            ("--memory", self.memory.to_string()),
+            ("--cpus", self.cpus.to_string()),
+            ("--port", self.port.to_string()),
+        ];
+        words.extend(numbers.into_iter().flat_map(|(name, value)| [name.into(), value.into()]));
+        for ports in &self.forwards {
+            words.extend(["--forward".into(), ports.to_string().into()]);
+        }
+        if self.uefi {
+            words.push("--uefi".into());
+        }
+        words.extend(self.no_registry.then(|| "--no-registry".into()));
+        if let Some(expect) = self.expect {
+            words.extend(["--expect".into(), expect.to_string().into()]);
+        }
+        if let Some(seed) = self.seed {
+            words.extend(["--seed".into(), seed.to_string().into()]);
+        }
+        if let Some(image) = &self.image {
+            words.extend(["--image".into(), image.into()]);
+        }
+        let manifests = self.apply.iter().map(|file| ("--apply", file));
+        let archives = self.image_archive.iter().map(|file| ("--image-archive", file));
+        words.extend(manifests.chain(archives).flat_map(|(name, file)| [name.into(), file.into()]));
+        words
+    }
+}
+
+/// Boots a cluster and waits until it is ready. Ctrl-C before that takes everything down again.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let layout = Layout::new(dir, &options.name.name)?;
+    let is_new = !layout.machine(0).join("disk.raw").exists();
+    let options = options.unbundled(is_new)?;
+    if !options.apply.is_empty() && !is_new {
+        bail!(
+            "cluster {name} has disks already, and a cluster applies manifests only when it forms: use `kubectl apply`, or \
+             `podium down --name {name} --delete` first",
+            name = layout.name()
+        );
+    }
+    start(dir, &layout, options.words(), options.merge, &Archives::open(&options.load)?)
+}
+
+/// Starts a supervisor by these words of its command line, and follows it until the cluster is ready.
+pub(crate) fn start(
+    dir: &Path,
+    layout: &Layout,
+    words: Vec<OsString>,
+    merges: bool,
+    images: &Archives,
+) -> anyhow::Result<()> {
+    std::fs::create_dir_all(layout.cluster())?;
+    if Connection::open(&layout.cluster())?.is_some() {
+        bail!("cluster {} is up already; `podium down` ends it", layout.name());
+    }
+    let mut connection = start_supervisor(dir, layout, words)?;
+    let started = Instant::now();
+    connection.send(&Request::Follow)?;
+    // Ctrl-C ends this process, as it does any; the supervisor sees the connection end, and takes the cluster down.
+    let (kubeconfig, phases) = progress::during("the machines start", || {
+        loop {
+            match connection.event().with_context(|| format!("start cluster {}", layout.name()))? {
+                Event::Progress { seconds, text } => {
+                    progress::note(format!("{seconds:7.2}s  {text}"));
+                }
+                Event::Ready { seconds, kubeconfig, phases } => {
+                    let all = started.elapsed().as_secs_f64();
+                    progress::note(format!("{seconds:7.2}s  ready ({all:.2}s in all)"));
+                    return Ok((kubeconfig.display().to_string(), phases));
+                }
+                other => return Err(control::unexpected(&other)),
+            }
+        }
+    })?;
+    progress::note(if phases.is_empty() { phases } else { format!("\n{phases}\n") });
+    let name = layout.name();
+    if let Err(error) = merge::renew(layout) {
+        progress::note(format!("a kubeconfig still has the rig's old port: {error:#}"));
+    }
+    let loaded = images.load(|| Secrets::of(layout).api(dir));
+    loaded.with_context(|| format!("cluster {name} is up, but without all its images"))?;
+    let words = if merges {
+        let file = merge::target(None, dir)?;
+        let context = merge::add(&file, &merge::context_of(layout)?, Some(layout))
+            .with_context(|| format!("cluster {name} is up, but not in your kubeconfig"))?;
+        merge::added(&file, &context)
+    } else {
+        format!(
+            "  export KUBECONFIG={kubeconfig}\n  kubectl get nodes\n\nor, to have it in your own kubeconfig: podium kubeconfig --merge --name {name}"
+        )
+    };
+    let seconds = started.elapsed().as_secs_f64();
+    output::tell(&json!({"cluster": name, "kubeconfig": kubeconfig, "seconds": seconds}), words)
+}
+
+/// Ends a cluster; its disks stay unless they are to be deleted.
+pub(crate) fn down(dir: &Path, Down { name, force, delete }: &Down) -> anyhow::Result<()> {
+    let name = &name.name;
+    let layout = Layout::new(dir, name)?;
+    if rig::find(dir, name).is_none() && layout.cluster().join("worker.yaml").exists() {
+        bail!(
+            "cluster {name} is no rig, and {} may have the only key of machines elsewhere: remove it yourself if you are sure",
+            layout.cluster().display()
+        );
+    }
+    let was_up = Connection::open(&layout.cluster())?.is_some();
+    if was_up {
+        let request = Request::Down { force: *force };
+        match progress::during("the machines shut down", || control::ask(&layout, &request))? {
+            Event::Down => {}
+            other => return Err(control::unexpected(&other)),
+        }
+    }
+    let mut words = format!("cluster {name} {}", if was_up { "is down" } else { "was not up" });
+    if *delete {
+        words += &remove(&layout)?;
+    }
+    output::tell(&json!({"cluster": name, "wasUp": was_up, "deleted": delete}), words)
+}
+
+/// Deletes all that there is of a rig; gives lines that say so.
+fn remove(layout: &Layout) -> anyhow::Result<String> {
+    let mut words = "\nits disks and secrets are deleted".to_owned();
+    match merge::forget(layout) {
+        Ok(files) => {
+            words.extend(files.iter().map(|it| format!("\nit is taken out of {}", it.display())));
+        }
+        Err(error) => progress::note(format!(
+            "{error:#}; `podium kubeconfig --remove --name {}` tries again",
+            layout.name()
+        )),
+    }
+    match progress::during("deleting", || std::fs::remove_dir_all(layout.cluster())) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(error).with_context(|| layout.cluster().display().to_string())
+        }
+        _ => Ok(words),
+    }
+}
+
+fn start_supervisor(
+    dir: &Path,
+    layout: &Layout,
+    words: Vec<OsString>,
+) -> anyhow::Result<Connection> {
+    let log = layout.cluster().join(SUPERVISOR_LOG);
+    let output = std::fs::File::create(&log).with_context(|| log.display().to_string())?;
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .arg("--dir")
+        .arg(dir)
+        .arg("supervise")
+        .args(words)
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output)
+        // Not in the terminal's group: its Ctrl-C is this process's to handle.
+        .process_group(0);
+    let mut supervisor = command.spawn().context("start the supervisor")?;
+    let connection = progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), || {
+        let connection = Connection::open(&layout.cluster())?;
+        Ok((connection.is_some() || supervisor.try_wait()?.is_some()).then_some(connection))
+    })?;
+    connection.flatten().with_context(|| {
+        let said = std::fs::read_to_string(&log).unwrap_or_default();
+        format!("the supervisor does not start: {}", said.trim())
+    })
+}
