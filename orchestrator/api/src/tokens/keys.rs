@@ -10,6 +10,7 @@ use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _,
     UnparsedPublicKey,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -17,6 +18,8 @@ use sha2::{Digest as _, Sha256};
 use super::Claims;
 
 const ALGORITHM: &str = "ES256";
+/// What the header of a ServiceAccount's token calls it.
+const FORM: &str = "JWT";
 /// A token names a handful of objects, and audiences. Longer texts are not looked at.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
@@ -81,6 +84,7 @@ struct Header<'a> {
     alg: &'a str,
     #[serde(default)]
     kid: &'a str,
+    typ: &'a str,
 }
 
 impl Keys {
@@ -110,8 +114,13 @@ impl Keys {
     /// # Errors
     /// When there is no randomness.
     pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
+        self.sign_as(FORM, claims)
+    }
+
+    /// The same of any form.
+    pub(crate) fn sign_as(&self, form: &str, claims: &impl Serialize) -> Result<String, KeyError> {
         let key = self.0.first().ok_or(KeyError::None)?;
-        let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": "JWT"});
+        let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": form});
         let part = |text: &str| URL_SAFE_NO_PAD.encode(text);
         let signed =
             format!("{}.{}", part(&header.to_string()), part(&serde_json::to_string(claims)?));
@@ -122,6 +131,11 @@ impl Keys {
     /// What a token says, if one of the keys has signed it.
     #[must_use]
     pub fn open(&self, token: &str) -> Option<Claims> {
+        self.open_as(FORM, token)
+    }
+
+    /// The same of any form; a token of another is not looked at.
+    pub(crate) fn open_as<Said: DeserializeOwned>(&self, form: &str, token: &str) -> Option<Said> {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
         }
@@ -131,7 +145,7 @@ impl Keys {
         let header = bytes(header)?;
         let header: Header<'_> = serde_json::from_slice(&header).ok()?;
         let signature = bytes(signature)?;
-        let key = self.0.iter().find(|key| key.id == header.kid)?;
+        let key = self.0.iter().find(|key| key.id == header.kid && header.typ == form)?;
         let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.pair.public_key());
         if header.alg != ALGORITHM || public.verify(signed.as_bytes(), &signature).is_err() {
             return None;

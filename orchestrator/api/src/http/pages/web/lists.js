@@ -1,0 +1,140 @@
+// The views of many things. Each takes the namespace that is looked at, empty for all, and describes what is to be seen.
+
+import { age, bar, count, dots, filtered, h, lack, link, mark, section, some, state, table, title, worstFirst } from './draw.js';
+import * as kinds from './kinds.js';
+
+export const LONG_LIVED = ['Deployment', 'StatefulSet', 'DaemonSet'];
+const TONES = { Critical: 'critical', Warning: 'warning', Waiting: 'waiting' };
+
+export const wrong = (troubles) => troubles.value?.items.filter((it) => it.severity !== 'Waiting') ?? [];
+
+// The first thing to read.
+export function verdict(troubles) {
+  if (!troubles.known) return ['done', 'Asking the cluster…'];
+  if (troubles.refusal) return ['done', 'What is wrong cannot be told.'];
+  const all = wrong(troubles);
+  if (all.length) return [all.some((it) => it.severity === 'Critical') ? 'critical' : 'warning', `${count(all.length, 'thing is', 'things are')} wrong.`];
+  if (troubles.lostAt) return ['done', 'All was well when last heard.'];
+  const waiting = troubles.value.items.length;
+  return waiting ? ['waiting', `${count(waiting, 'thing is on its', 'things are on their')} way.`] : ['fine', 'All is well.'];
+}
+
+export function overview(namespace) {
+  const [troubles, machines, pods] = [kinds.troubles(namespace), kinds.machines(), kinds.pods(namespace)];
+  const workloads = LONG_LIVED.flatMap((kind) => kinds.workloads(kind, namespace).items);
+  const moving = worstFirst(workloads.filter((it) => it.tone !== 'fine' && it.tone !== 'done'));
+  const warnings = kinds.events(namespace, 'Warning').items;
+  const upgrade = kinds.upgrades().items.find((it) => it.goesOn);
+  const [tone, words] = verdict(troubles);
+  const [shown, more] = some('troubles', troubles.value?.items ?? [], 10);
+  const share = (items, what) => `${items.filter((it) => it.tone === 'fine').length.toLocaleString('en')} of ${count(items.length, what)} ready`;
+  const sums = [
+    machines.items.length && share(machines.items, 'machine'),
+    pods.known && !pods.refusal && share(pods.items.filter((it) => it.tone !== 'done'), 'pod') + (namespace && ` in ${namespace}`),
+  ];
+  const hint = pods.refusal?.code === 403 && `You may not look into ${namespace || 'all namespaces'}: type the name of yours above.`;
+  return [
+    h('div.verdict', h('h1', { tabindex: -1 }, mark(tone), words), h('p.quiet', hint || [...sums, troubles.refusal?.message].filter(Boolean).join(' · '))),
+    shown.length > 0 && h('section', { key: 'troubles', 'aria-label': 'What is wrong' }, shown.map(troubleCard), more),
+    upgrade && section('Upgrade', h('div.card',
+      h('p', `${upgrade.updated} of ${count(upgrade.machines, 'machine')} run ${upgrade.version}.`), bar([upgrade.updated, 0, upgrade.machines - upgrade.updated]),
+      upgrade.waitsFor?.map((it) => h('p.quiet', it)))),
+    moving.length > 0 && section('Not settled', workloadTable(moving, namespace, 10)),
+    machines.items.length > 0 && section('Machines', machineCards(worstFirst(machines.items), pods.items, 12)),
+    machines.refusal && workloads.length > moving.length && section('Workloads', workloadTable(workloads.filter((it) => !moving.includes(it)), namespace, 10, 'Calm')),
+    warnings.length > 0 && section('Last warnings', eventTable(warnings, true, 5)),
+  ];
+}
+
+export function troubleCard({ metadata, about, severity, cause, next, since, affected }) {
+  const tone = TONES[severity] ?? 'fine';
+  const beside = [about.namespace && `in ${about.namespace}`, affected > 1 && `${affected} affected`, since && `for ${age(since)}`];
+  return h(`article.card.trouble.${tone}`, { key: `${metadata.namespace} ${metadata.name}` },
+    h('p.about', state({ tone, state: severity }), link(about, `${about.kind} ${about.name}`), h('span.quiet', beside.filter(Boolean).join(' · '))),
+    h('p.cause', sentence(cause)),
+    next && h('p.next', h('b', 'Next'), h('span', sentence(next))));
+}
+
+// What stands in backticks is to be typed.
+const sentence = (text) => text.split('`').map((part, at) => (at % 2 ? h('code', part) : part));
+
+export function machines(namespace) {
+  const source = kinds.machines();
+  const [items, filter, none] = filtered(source.items, (it) => [it.name, it.state, it.role, it.version, it.address]);
+  return [title('Machines', filter), lack(source, items, none ?? 'No machine has joined.') ?? machineCards(items, kinds.pods(namespace).items)];
+}
+
+function machineCards(machines, pods, step) {
+  const [shown, more] = some('machines', machines, step);
+  const usage = kinds.usage();
+  const podsOf = new Map(shown.map((it) => [it.name, []]));
+  for (const pod of pods) if (pod.tone !== 'done') podsOf.get(pod.node)?.push(pod);
+  // What pods of a silent machine have said last is not to be believed.
+  const doubted = (it) => podsOf.get(it.name).map((pod) => (it.state === 'Silent' ? { ...pod, tone: 'warning', state: 'not known' } : pod));
+  const card = (it) => h(`li.card.machine.${it.tone}`, { key: it.name, 'data-machine': it.name },
+    h('div.head', h('h3', link({ kind: 'Node', name: it.name })), it.role && h(`span.role.${it.role}`, it.role), state(it)),
+    h('p.quiet', [it.address, it.version].filter(Boolean).join(' · ')),
+    it.tone === 'critical' ? h('p.gone', it.since && `${it.state} for ${age(it.since)}.`) : meters(it, usage.get(it.name)),
+    h('div.line', h('span.quiet', count(podsOf.get(it.name).length, 'pod')), dots(doubted(it), 48)));
+  return h('div', h('ul.cards', shown.map(card)), more);
+}
+
+export function meters(machine, used) {
+  const size = (bytes) => (bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`);
+  const meter = (label, part, whole) => {
+    const percent = Math.min(Math.round((100 * used?.[part]) / machine[part]), 100);
+    return h('div.line', h('span.quiet', label), bar(percent >= 0 ? [percent, 0, 100 - percent] : [0, 0, 1]), h('span.figure', percent >= 0 ? `${percent} % of ${whole}` : 'not known'));
+  };
+  return h('div.meters', meter('CPU', 'cpu', count(machine.cpu, 'core')), meter('Memory', 'memory', size(machine.memory)));
+}
+
+export function workloads(namespace) {
+  const sources = Object.keys(kinds.WORKLOADS).map((kind) => kinds.workloads(kind, namespace));
+  const all = sources.flatMap((it) => it.items).filter((it) => it.owner?.kind !== 'CronJob' || it.tone !== 'done');
+  const [items, filter, none] = filtered(all, (it) => [it.name, it.namespace, it.kind, it.state, ...it.images]);
+  return [title('Workloads', filter), lack(sources[0], items, none ?? 'No workloads yet.') ?? workloadTable(worstFirst(items), namespace)];
+}
+
+export const workloadTable = (items, namespace, step, name = 'Workloads') => table(name, items, {
+  Name: (it) => [link(it), h('small', it.kind, !namespace && ` in ${it.namespace}`)],
+  State: state,
+  Progress: (it) => [it.bar && bar(it.bar), h('small', it.detail)],
+  Image: (it) => h('span.quiet', it.images.join(', ')),
+}, step);
+
+export function pods(namespace) {
+  const source = kinds.pods(namespace);
+  const [items, filter, none] = filtered(source.items, (it) => [it.name, it.namespace, it.state, it.node]);
+  return [title('Pods', source.known && h('span.quiet', items.length.toLocaleString('en')), filter), lack(source, items, none ?? 'No pods yet.') ?? podTable(items, namespace)];
+}
+
+export const podTable = (items, namespace, machine, hasViews = !kinds.machines().refusal) => table('Pods', worstFirst(items), {
+  Name: (it) => link({ ...it, kind: 'Pod' }),
+  Namespace: !namespace && ((it) => it.namespace),
+  State: state,
+  Ready: (it) => it.ready,
+  Restarts: (it) => it.restarts || '',
+  Machine: !machine && ((it) => it.node && (hasViews ? link({ kind: 'Node', name: it.node }) : it.node)),
+  Age: (it) => age(it.created),
+});
+
+export function events(namespace) {
+  const source = kinds.events(namespace);
+  const [items, filter, none] = filtered(source.items, (it) => [it.state, it.tone, it.message, it.namespace, it.about.kind, it.about.name]);
+  return [title('Events', filter), lack(source, items, none ?? 'Nothing has happened lately.') ?? eventTable(items, true)];
+}
+
+export const eventTable = (items, areOfMany, step) => table('Events', [...items].sort((a, b) => b.time - a.time), {
+  Reason: (it) => [state(it), it.tone === 'warning' && h('span.unseen', ', a warning')],
+  About: areOfMany && ((it) => [link(it.about), h('small', it.about.kind, it.about.namespace && ` in ${it.about.namespace}`)]),
+  Message: (it) => [it.message, it.count > 1 && h('span.quiet', ` (${it.count} times)`)],
+  Age: (it) => age(it.time),
+}, step);
+
+export function volumes(namespace) {
+  const source = kinds.claims(namespace);
+  const [items, filter, none] = filtered(source.items, (it) => [it.name, it.namespace, it.state, it.class, it.volume]);
+  return [title('Volumes', filter), lack(source, items, none ?? 'No volume is claimed.') ?? table('Volumes', worstFirst(items), {
+    Name: (it) => it.name, Namespace: !namespace && ((it) => it.namespace), State: state, Size: (it) => it.size, Class: (it) => it.class, Volume: (it) => it.volume,
+  })];
+}

@@ -1,0 +1,87 @@
+// A container's log as it is written. It goes on behind its last line when the connection was cut, or the container has begun anew.
+
+import { Source, ask, lines, need, session } from './api.js';
+
+// Lines that are asked for at first; that are kept; and the most of one that is shown.
+const FIRST = 500;
+const KEPT = 2000;
+const CHARS = 4000;
+const STAMP = /^(\d{4}-\d\d-\d\dT[\d:]{8})(?:\.(\d+))?Z /;
+const COLOURS = /\x1b\[[\d;?]*[a-zA-Z]/g;
+
+export const log = (pod, container, previous) => need(`log ${pod.uid} ${container} ${previous}`, () => new Log(pod, container, previous));
+
+class Log extends Source {
+  // A machine that is away is told here, and is no reason to distrust the rest of the page.
+  isAside = true;
+  patience = 3000;
+  // The time of the last line, and how many lines had it.
+  last = '';
+  same = 0;
+  waiting = [];
+
+  constructor({ namespace, name }, container, previous) {
+    super();
+    this.path = `/api/v1/namespaces/${namespace}/pods/${name}/log?container=${container}&timestamps=true&${previous ? 'previous' : 'follow'}=true`;
+    this.pane = Object.assign(document.createElement('pre'), { className: 'log', tabIndex: 0, role: 'log', ariaLabel: `Log of ${container}`, ariaLive: 'off' });
+  }
+
+  get words() {
+    if (this.isOpen) return 'Following';
+    if (this.isOver && this.known && !this.lostAt && (this.last || !this.refusal)) return 'This is all.';
+    return this.refusal?.message ?? (this.lostAt ? 'Its machine does not answer; trying again.' : this.known ? 'Waiting for more…' : '');
+  }
+
+  async step(signal) {
+    // What is over is asked for once more: it may have had last words.
+    if (this.wasOver && !this.lostAt) return Infinity;
+    this.wasOver = this.isOver;
+    // A time has whole seconds there, so some lines come again.
+    const since = this.last && `&sinceTime=${this.last.slice(0, 19)}Z`;
+    const answer = await ask(`${this.path}&tailLines=${since ? KEPT : FIRST}${since}`, { signal, accept: '*/*' });
+    this.answered();
+    // A pod that has no machine has no log.
+    if (!answer.body || answer.status === 204) return this.patience;
+    const seen = { time: this.last, left: this.same };
+    try {
+      this.open(true);
+      for await (const some of lines(answer, CHARS * 16)) for (const line of some) this.hear(line, seen);
+    } finally {
+      this.open(false);
+    }
+    return this.patience;
+  }
+
+  open(isOpen) {
+    this.isOpen = isOpen;
+    session.changed();
+  }
+
+  hear(line, seen) {
+    const [stamp = '', second, fraction = ''] = STAMP.exec(line) ?? [];
+    if (stamp) {
+      const time = `${second}.${fraction.padEnd(9, '0')}`;
+      if (time < seen.time || (time === seen.time && seen.left-- > 0)) return;
+      seen.time = '';
+      this.same = time === this.last ? this.same + 1 : 1;
+      this.last = time;
+    }
+    const text = line.slice(stamp.length).replace(COLOURS, '');
+    if (this.waiting.push([second, text.length > CHARS ? `${text.slice(0, CHARS)}…` : text]) > 2 * KEPT) this.waiting.splice(0, KEPT);
+    // Whoever writes without a pause is drawn some times a second.
+    this.drawing ??= setTimeout(() => this.draw(), 150);
+  }
+
+  draw() {
+    const { pane } = this;
+    const isAtEnd = pane.scrollHeight - pane.scrollTop - pane.clientHeight < 40;
+    for (const [second, text] of this.waiting.splice(0).slice(-KEPT)) {
+      const line = pane.appendChild(document.createElement('div'));
+      line.textContent = text;
+      if (second) line.dataset.time = new Date(`${second}Z`).toTimeString().slice(0, 8);
+    }
+    for (let over = pane.childElementCount - KEPT; over > 0; over--) pane.firstChild.remove();
+    if (isAtEnd) pane.scrollTop = pane.scrollHeight;
+    this.drawing = null;
+  }
+}
