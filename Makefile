@@ -18,13 +18,17 @@ RELEASE = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/n
 PODIUM = $(RELEASE)/podium
 # A copy of the image, so that a build while a cluster runs does not change what it boots.
 IMAGE = .podium/image
+RELEASED = .podium/release
 
 # What building, running and testing take from Debian. The rig unpacks what else it runs (a registry, Redis) by itself.
 BUILD_PACKAGES = ca-certificates gcc libc6-dev libelf-dev libseccomp-dev pkg-config zlib1g-dev e2fsprogs
 RUN_PACKAGES = ovmf qemu-system-x86 skopeo
 # For media, other forms of disks, and Secure Boot; and a TPM to try it with.
 METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
-TEST_PACKAGES = busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
+# To look at the web page. A Node.js from elsewhere brings its own npm.
+BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
+RELEASE_PACKAGES = qemu-utils xorriso
+TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
 
 # What each stage of `make test` may take: seconds on two processors, with nothing built before. One that needs more is a stage to
 # look at, not a number to raise. `lint` builds what the tests are, `image` what ships; `unit` runs beside `image`, `vm` beside `spare`.
@@ -49,7 +53,7 @@ TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
 # What `make long` runs and the gate does not: with these it does not end in 90 minutes on the slowest machines that it is run on.
-LONG = binary(vm_rig) + binary(vm_snapshot) + binary(vm_recovery) + test(=three_machines_outlive_leaders_power_and_disks) + \
+LONG = binary(vm_rig) + binary(vm_snapshot) + binary(vm_bundle) + binary(vm_recovery) + test(=three_machines_outlive_leaders_power_and_disks) + \
 	test(=cut_links_and_dying_proposers_never_make_two) + test(=disks_with_foreign_data_are_left_alone) + \
 	test(=a_wrong_machine_config_is_named_on_the_console) + test(=torn_tail_kept) + test(=update_ignores_resource_version) + \
 	test(=replace_who_reboots) + test(=let_anybody_vote) + test(=take_two_voters) + test(=go_on_after_fallback) + \
@@ -65,11 +69,12 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
 help:
-	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME))"
+	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort)"
 	@echo "make down    shut it down"
 	@echo "make image   build the OS image into $(IMAGE)"
+	@echo "make release all that is published, in $(RELEASED) (PODIUM_RELEASE_KEY=FILE, or THROW_AWAY=1)"
 	@echo "make test    everything that CI checks"
 	@echo "make long    the scenarios, planted bugs and seeds that CI has no time for"
 	@echo "make campaign  look for mistakes for an hour (MINUTES=$(MINUTES))"
@@ -78,7 +83,7 @@ help:
 	@echo "make sim     repeat one simulated run          (SEED=$(SEED) STEPS=$(STEPS))"
 
 up: image run-deps
-	$(PODIUM) up --name $(NAME) --nodes $(NODES) --memory $(MEMORY)
+	$(PODIUM) up --name $(NAME) --nodes $(NODES) --memory $(MEMORY) $(addprefix --forward ,$(FORWARD))
 
 down:
 	$(PODIUM) down --name $(NAME)
@@ -86,6 +91,17 @@ down:
 # What a package source has dropped is said, and the newest of the series taken.
 image: programs
 	$(PODIUM) image build --allow-newer --out $(IMAGE)
+
+# From exactly what is locked, for virtual machines and for metal. URL: where the folder will be on the web. See docs/releases.md.
+release:
+	@[ -n "$$PODIUM_RELEASE_KEY$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
+	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
+	@$(MAKE) --no-print-directory programs
+	$(call install,$(RELEASE_PACKAGES))
+	$(PODIUM) image build --out $(IMAGE)
+	$(PODIUM) image build --hardware metal --out $(RELEASED)-metal
+	rm -rf $(RELEASED)
+	$(PODIUM) release $(RELEASED) --image $(IMAGE) --image $(RELEASED)-metal $(if $(URL),--url $(URL)) $(if $(THROW_AWAY),--throw-away-key)
 
 programs: build-deps
 	cargo build $(PROGRAMS)
@@ -182,16 +198,17 @@ long: simulator image test-deps
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.
 bench: image test-deps
-	$(call install,crun)
+	$(call install,dnsperf crun)
 	cargo build --release --locked -p podium-sim
-	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim \
-	--example serve --example bench --example bare_init --example commit_rate --example start_times
+	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-dns \
+	--example serve --example serve_names --example bench --example bare_init --example commit_rate --example start_times
 	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
-	$(call install,$(METAL_PACKAGES))
+	$(call install,$(METAL_PACKAGES) curl)
+	$(call install,$(BROWSER_PACKAGES))
 	$(CLIPPY) cargo build $(TESTS) --examples --message-format json-render-diagnostics > .podium/artifacts.json
 	PODIUM=$(PODIUM) $(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))

@@ -34,7 +34,7 @@ struct Campaign {
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 22] = [
+const CAMPAIGNS: [Campaign; 25] = [
     Campaign {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -174,6 +174,27 @@ const CAMPAIGNS: [Campaign; 22] = [
         round: 1,
         share: 1,
         program: Program::Example("tutorials"),
+    },
+    Campaign {
+        name: "pages",
+        case: "the commands of all task pages, typed as they stand",
+        round: 1,
+        share: 1,
+        program: Program::Example("pages"),
+    },
+    Campaign {
+        name: "troubles",
+        case: "fifteen faults in a running cluster, and what `podium why` and the page say of each",
+        round: 1,
+        share: 1,
+        program: Program::Example("troubles"),
+    },
+    Campaign {
+        name: "page",
+        case: "the web page in Chromium: signing in, a rollout watched, a log followed, a dead machine seen",
+        round: 1,
+        share: 1,
+        program: Program::Example("page"),
     },
     Campaign {
         name: "metal",
