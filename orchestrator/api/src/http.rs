@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   listen ── TLS, guest ► Server::handle ── route ──┬─► resource ── may they? ── body ──► Pipeline
-//!                                                    ├─► discovery, openapi, health
+//!                                                    ├─► discovery, openapi, health, /metrics
 //!                                                    ├─► logs, exec, port-forward, proxy ──► PodStreams
 //!                                                    ├─► a group of an APIService ──► aggregation ──► its server
 //!                                                    ├─► a person's certificate ──► Certifier
@@ -11,50 +11,31 @@
 //!
 //! Lists and watches are streamed: an answer is never in memory as a whole, and a slow client holds up nobody. What clients may
 //! make the server hold is bounded for each class of them ([`Limits`]), and no body is read of somebody who may not send it.
-//! Between route and answer, requests take `turns`.
+//! Between route and answer, requests take `turns`. What each has `asked` for is read once; it is `audited` and `metered` from outside. Before all of it stands `browser`, with the web page.
 
-mod activity;
 mod aggregation;
-mod aside;
+pub(crate) mod asked;
 mod audited;
-mod body;
+mod browser;
 mod certificates;
-mod clients;
-mod compress;
-mod connect;
-mod discovery;
-mod dismissal;
-mod exec;
+mod connection;
+mod forms;
 #[doc(hidden)]
 pub mod fuzz;
-mod guest;
-mod health;
 mod impersonation;
-mod limits;
-mod listen;
-mod logs;
-mod machine_streams;
+mod metered;
 mod metrics;
-mod multiplex;
-mod negotiate;
-mod openapi;
-mod openid;
-mod pod_streams;
-mod port_forward;
-mod proxy;
+mod pages;
 mod query;
 mod quiet;
 mod receive;
-mod recovery;
 mod reply;
 mod resource;
 mod route;
-mod shape;
-mod socket;
-mod spdy;
+mod streams;
+mod troubles;
 mod turns;
 mod watching;
-mod websocket;
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -63,6 +44,7 @@ use std::sync::{Arc, OnceLock};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request};
 use hyper::body::Incoming;
+use podium_telemetry::spans::Spans;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -77,18 +59,24 @@ use crate::sign_in::Providers;
 use crate::status::Status;
 use crate::streams::PodStreams;
 
-use clients::{Clients, Memory};
+use asked::{Asked, Reader};
+use connection::clients::{Clients, Memory};
+use forms::{compress, negotiate};
+use metered::Meter;
+use pages::{discovery, health, openapi, openid, prometheus, recovery};
 use query::Query;
 use route::Route;
+use streams::websocket;
 use turns::Turns;
 
 pub use aggregation::{Aggregator, FRONT_PROXY, FrontProxy};
-pub use health::{GIT_VERSION, version};
-pub use limits::{Allowance, Limits, Seating};
-pub use listen::{ServeError, TlsParts, serve, tls_config};
-pub(crate) use proxy::endpoints;
-pub use recovery::Recovery;
+pub use connection::limits::{Allowance, Limits, Seating};
+pub use connection::listen::{ServeError, TlsParts, serve, tls_config};
+pub use pages::health::{GIT_VERSION, version};
+pub use pages::prometheus::MoreMetrics;
+pub use pages::recovery::Recovery;
 pub use reply::Reply;
+pub(crate) use streams::proxy::endpoints;
 
 /// Everything that answers requests. Shared by all connections.
 pub struct Server {
@@ -102,6 +90,8 @@ pub struct Server {
     machines: OnceLock<Arc<dyn MachineStreams>>,
     certifier: OnceLock<Arc<dyn Certifier>>,
     aggregator: OnceLock<Arc<Aggregator>>,
+    more_metrics: OnceLock<Arc<dyn MoreMetrics>>,
+    meter: Arc<Meter>,
     clients: Clients,
     turns: Turns,
     /// Turns true when streams are to end.
@@ -127,6 +117,7 @@ struct Context<'a> {
     method: &'a Method,
     path: &'a str,
     query: Query,
+    asked: &'a Asked,
     headers: &'a HeaderMap,
     /// Where its body goes.
     memory: &'a Memory,
@@ -173,6 +164,8 @@ impl Server {
             machines: OnceLock::new(),
             certifier: OnceLock::new(),
             aggregator: OnceLock::new(),
+            more_metrics: OnceLock::new(),
+            meter: Arc::default(),
             clients,
             turns: Turns::new(limits.seating),
             closing,
@@ -208,6 +201,12 @@ impl Server {
         let _ = self.aggregator.set(aggregator);
     }
 
+    /// Has more to say at `/metrics` from now on, and leaves the spans of requests there while they are wanted. Said once.
+    pub fn observe_by(&self, more: Arc<dyn MoreMetrics>, spans: Arc<Spans>) {
+        // A second word would be no other.
+        let _ = (self.more_metrics.set(more), self.meter.spans.set(spans));
+    }
+
     /// The memory that requests of strangers have taken, all together.
     #[must_use]
     pub fn strangers_memory_bytes(&self) -> usize {
@@ -225,8 +224,21 @@ impl Server {
         self.closing.send_replace(true);
     }
 
+    /// What a request asks for.
+    fn asked<Content>(&self, request: &Request<Content>) -> Asked {
+        let server = self.aggregator.get().and_then(|it| it.server_of(request.uri().path()));
+        let reader = if server.is_some() { Reader::Another } else { Reader::This };
+        Asked::of(request.method(), request.uri(), reader)
+    }
+
     /// Answers one request of a user. Never fails: what goes wrong is an answer too.
-    async fn handle(&self, request: Request<Incoming>, user: &User, memory: &Memory) -> Reply {
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+        asked: &Asked,
+        user: &User,
+        memory: &Memory,
+    ) -> Reply {
         if user.is_in(PEOPLE) && !is_on_record(user, &self.pipeline.store().local()) {
             return reply::status(&Status::unauthorized());
         }
@@ -241,6 +253,7 @@ impl Server {
             method: &parts.method,
             path: parts.uri.path(),
             query: Query::parse(parts.uri.query().unwrap_or_default()),
+            asked,
             headers: &parts.headers,
             memory,
             resources: &resources,
@@ -267,7 +280,8 @@ impl Server {
     ) -> Reply {
         let memory = context.memory;
         let answer = match route {
-            _ if let Some(aggregator) = self.aggregator.get()
+            _ if context.asked.reader == Reader::Another
+                && let Some(aggregator) = self.aggregator.get()
                 && let Some(server) = aggregator.server_of(context.path) =>
             {
                 let request = Request::from_parts(parts.clone(), incoming);
@@ -282,6 +296,7 @@ impl Server {
                 self.handle_machine(context, path, request).await
             }
             Route::Resource(path) if path.is_measured() => self.metrics(context, path).await,
+            Route::Resource(path) if path.is_trouble() => self.troubles(context, path).await,
             Route::Resource(path) if path.certifies() => {
                 self.certify(context, path, incoming).await
             }
@@ -331,14 +346,8 @@ impl Server {
 
     /// What is not a resource.
     async fn handle_path(&self, context: &Context<'_>, route: &Route) -> Result<Reply, Status> {
-        let verb = match *context.method {
-            Method::GET | Method::HEAD => "get",
-            Method::POST => "post",
-            Method::PUT => "put",
-            Method::PATCH => "patch",
-            _ => "delete",
-        };
-        self.pipeline.authorize(context.user, verb, Subject::Path(context.path)).await?;
+        let verb = asked::on_path(context.method);
+        self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
         if verb != "get" && !matches!(route, Route::Nowhere | Route::NoResource) {
             return Err(Status::method_not_allowed_on_path());
         }
@@ -355,6 +364,7 @@ impl Server {
             Route::TokenKeys => Ok(openid::keys(&self.pipeline)),
             Route::Version => Ok(reply::json(&version())),
             Route::Health(name) => Ok(health::answer(self, name, &context.query)),
+            Route::Metrics => prometheus::answer(self).await,
             Route::NoResource => Err(Status::no_such_resource()),
             Route::Nowhere | Route::Resource(_) => match self.recovery.get() {
                 Some(recovery) if recovery.path() == context.path => {

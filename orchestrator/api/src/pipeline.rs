@@ -36,6 +36,7 @@ mod served;
 mod signers;
 mod splice;
 mod token;
+mod troubles;
 mod update;
 mod watch;
 mod write;
@@ -49,8 +50,8 @@ use podium_types::kind::resources;
 use podium_types::resource::{Action, Subresource};
 use podium_types::{GroupResource, Kind, Now, ObjectKey, Resource};
 
-use crate::admission::Admission;
 use crate::admission::pod_security::Level;
+use crate::admission::{Admission, WebhookCalls};
 use crate::audit::notes::note;
 use crate::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject, User};
 use crate::bugs::Bugs;
@@ -199,11 +200,17 @@ pub struct Outside {
     pub callbacks: Arc<dyn Callbacks>,
     /// What runs CEL.
     pub expressions: Arc<dyn Expressions>,
+    /// What has come of asking webhooks.
+    pub webhook_calls: Arc<WebhookCalls>,
 }
 
 impl Default for Outside {
     fn default() -> Self {
-        Self { callbacks: Arc::new(NoCallbacks), expressions: Arc::new(NoExpressions) }
+        Self {
+            callbacks: Arc::new(NoCallbacks),
+            expressions: Arc::new(NoExpressions),
+            webhook_calls: Arc::default(),
+        }
     }
 }
 

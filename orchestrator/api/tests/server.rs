@@ -67,6 +67,10 @@ mod lifecycle;
 mod limits;
 #[path = "server/machines.rs"]
 mod machines;
+#[path = "server/page.rs"]
+mod page;
+#[path = "server/prometheus.rs"]
+mod prometheus;
 #[path = "server/proxy.rs"]
 mod proxy;
 #[path = "server/scheduler.rs"]
@@ -81,6 +85,8 @@ mod sign_in;
 mod sockets;
 #[path = "server/tokens.rs"]
 mod tokens;
+#[path = "server/troubles.rs"]
+mod troubles;
 #[path = "server/webhooks.rs"]
 mod webhooks;
 

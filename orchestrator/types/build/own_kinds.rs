@@ -1,6 +1,9 @@
 //! The schemas of our own kinds and of metrics, in the form in which k8s-openapi gives the others.
 
 mod access;
+mod stub_domain;
+mod telemetry_export;
+mod trouble;
 
 use serde_json::{Value, json};
 
@@ -39,7 +42,8 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("Extender", extender()),
         ("ExtenderResource", extender_resource()),
     ];
-    let all = all.into_iter().chain(access::definitions());
+    let all = all.into_iter().chain(access::definitions()).chain(stub_domain::definitions()).chain(trouble::definitions());
+    let all = all.chain(telemetry_export::definitions());
     all.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
 }
 

@@ -119,5 +119,8 @@ kinds! {
         MACHINES = machine;
         PEOPLE = person;
         SCHEDULER_PROFILES = scheduler_profile;
+        STUB_DOMAINS = stub_domain;
+        TELEMETRY_EXPORTS = telemetry_export;
+        TROUBLES = trouble;
     }
 }

@@ -150,6 +150,8 @@ pub enum Action {
     MachineAudit,
     /// Puts an image of the operating system into a machine's other slot.
     MachineImage,
+    /// Puts images of containers on a machine, says which are there, or lets one go.
+    MachineContainerImages,
     /// Tells a machine's config, has it try another, or keep that.
     MachineConfig,
     /// Has a machine forget what is on its disk.
@@ -188,6 +190,8 @@ pub enum Question {
     Token,
     /// What a node or a pod uses: asked by reading.
     Usage,
+    /// What is wrong: asked by reading.
+    Trouble,
 }
 
 /// The way between the stored form and another.

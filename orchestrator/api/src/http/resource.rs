@@ -11,16 +11,18 @@ use podium_types::resource::Question;
 use podium_types::{Propagation, Resource, object};
 use serde_json::json;
 
-use super::quiet::Quiet;
-use super::reply::{self, Reply};
-use super::route::{ResourcePath, Route};
-use super::shape::{Include, View};
-use super::{Context, Server, body, negotiate, watching};
 use crate::pipeline::{
     DeleteOptions, FieldValidation, ListOptions, Match, ReadOptions, Served, Target, WatchOptions,
     WriteOptions, Written,
 };
 use crate::status::Status;
+
+use super::forms::shape::{Include, View};
+use super::forms::{body, negotiate};
+use super::quiet::Quiet;
+use super::reply::{self, Reply};
+use super::route::{ResourcePath, Route};
+use super::{Context, Server, watching};
 
 /// The longest name that a program may give itself.
 const MANAGER_BYTES: usize = 128;
@@ -86,7 +88,8 @@ impl Server {
 
     pub(super) fn view(&self, context: &Context<'_>, target: &Target<'_>) -> Result<View, Status> {
         // Answers to questions are not for rows.
-        let has_rows = target.resource.definition.question.is_none_or(|it| it == Question::Usage);
+        let question = target.resource.definition.question;
+        let has_rows = matches!(question, None | Some(Question::Usage | Question::Trouble));
         Ok(View {
             form: negotiate::form(context.headers, has_rows)?,
             include: Include::parse(context.query.get("includeObject"))?,

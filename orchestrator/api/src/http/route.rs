@@ -32,6 +32,8 @@ pub(super) enum Route {
     /// By what they are checked.
     TokenKeys,
     Version,
+    /// For Prometheus.
+    Metrics,
     /// `livez` and what comes after it.
     Health(String),
     /// A group-version that is served, and a resource in it that is not.
@@ -103,6 +105,7 @@ impl ResourcePath {
                     | Action::MachineReport
                     | Action::MachineAudit
                     | Action::MachineImage
+                    | Action::MachineContainerImages
                     | Action::MachineConfig
                     | Action::MachineReset
             )
@@ -112,6 +115,11 @@ impl ResourcePath {
     /// Whether it is about what nodes or pods use.
     pub(super) fn is_measured(&self) -> bool {
         self.resource.definition.question == Some(Question::Usage)
+    }
+
+    /// Whether it is about what is wrong.
+    pub(super) fn is_trouble(&self) -> bool {
+        self.resource.definition.question == Some(Question::Trouble)
     }
 
     /// Whether it is about a certificate.
@@ -137,6 +145,7 @@ impl Route {
         match parts.as_slice() {
             [] => Self::Root,
             ["version"] => Self::Version,
+            ["metrics"] => Self::Metrics,
             [".well-known", "openid-configuration"] => Self::Issuer,
             ["openid", "v1", "jwks"] => Self::TokenKeys,
             [check @ ("healthz" | "livez" | "readyz"), rest @ ..] => {
@@ -270,7 +279,7 @@ mod tests {
     fn paths_that_lead_nowhere_say_how() {
         assert_eq!(parse("/apis/foo/v1/x"), Route::Nowhere);
         assert_eq!(parse("/api/v2"), Route::Nowhere);
-        assert_eq!(parse("/metrics"), Route::Nowhere);
+        assert_eq!(parse("/metrics/more"), Route::Nowhere);
         for path in [
             "/api/v1/gadgets",
             "/api/v1/pods/p",

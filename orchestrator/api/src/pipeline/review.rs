@@ -28,7 +28,9 @@ impl Pipeline {
         let spec = object::at(&object, &["spec"]);
         let status = match question {
             Question::Identity => json!({"userInfo": user_info(user)}),
-            Question::Usage => return Err(Status::method_not_allowed(&target.names(), "create")),
+            Question::Usage | Question::Trouble => {
+                return Err(Status::method_not_allowed(&target.names(), "create"));
+            }
             Question::Token => self.review_token(spec).await?,
             Question::Access => self.access(user, spec, target.kind()).await?,
             Question::AccessOf => {

@@ -110,6 +110,12 @@ async fn the_last_known_state_is_served_with_a_warning_and_nothing_is_written() 
         assert_eq!((code, headers["warning"].to_str().ok()), (200, Some(warning)), "{path}");
         assert!(text.contains("\"name\":\"a\""), "{path}: {text}");
     }
+    let (_, _, troubles) = server.get("/apis/podium.dev/v1/troubles", &[]).await;
+    let first = &parsed(&troubles)["items"][0];
+    assert_eq!(
+        (&first["reason"], &first["since"]),
+        (&json!("NoQuorum"), &json!("2026-11-21T10:34:26Z"))
+    );
     // Who takes whatever there is gets that.
     let (code, headers, _) = server.get(&format!("{one}?resourceVersion=0"), &[]).await;
     assert_eq!((code, headers.get("warning")), (200, None));

@@ -203,13 +203,16 @@ fn cluster_roles() -> Vec<Value> {
         ),
         role(
             MONITORING,
-            vec![on_paths(
-                &[
-                    &lives[..],
-                    &["/healthz/*", "/livez/*", "/readyz/*", "/metrics", "/metrics/slis"],
-                ]
-                .concat(),
-            )],
+            vec![
+                on_paths(
+                    &[
+                        &lives[..],
+                        &["/healthz/*", "/livez/*", "/readyz/*", "/metrics", "/metrics/slis"],
+                    ]
+                    .concat(),
+                ),
+                on(&["get"], "", &["nodes/metrics"]),
+            ],
         ),
         role(
             "system:service-account-issuer-discovery",
@@ -417,6 +420,7 @@ fn for_view() -> Vec<Value> {
         on(READ, "discovery.k8s.io", &["endpointslices"]),
         on(READ, "metrics.k8s.io", &["pods"]),
         on(READ, "networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"]),
+        on(READ, "podium.dev", &["troubles"]),
         on(READ, "policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"]),
     ]
 }

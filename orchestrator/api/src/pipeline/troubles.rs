@@ -1,0 +1,109 @@
+//! Troubles: found in the state when somebody reads them, by `podium_why`. Here is only who may know what, and of which state.
+//!
+//! Whoever may list the troubles of all namespaces is told of machines and of other namespaces too; others of their namespace alone.
+//! They are needed most when nobody leads: then they are of the last known state, and say so first.
+
+use std::sync::Arc;
+
+use futures::future::{Either, select};
+use podium_store::View;
+use podium_types::selector::{FieldSelector, LabelSelector};
+use podium_why::{Look, State, Trouble, Unanswered};
+
+use super::{ListOptions, Listing, Pipeline, Served, Target};
+use crate::auth::{Attributes, Decision, Subject, User};
+use crate::seams::Silence;
+use crate::status::Status;
+
+/// What a look is made of.
+struct Sight {
+    view: View,
+    silence: Option<Silence>,
+    sees_all: bool,
+}
+
+impl State for Sight {
+    fn get(&self, key: &str) -> Option<&[u8]> {
+        self.view.get(key).map(|record| &*record.value)
+    }
+
+    fn under(&self, prefix: &str, most: usize) -> Vec<&[u8]> {
+        // What a range gives lives no longer than its prefix.
+        self.view.range(prefix).take(most).filter_map(|record| self.get(&record.key)).collect()
+    }
+}
+
+impl Pipeline {
+    /// How the object is that the target's name stands for.
+    pub(crate) async fn trouble(&self, user: &User, target: &Target<'_>) -> Result<Served, Status> {
+        self.authorize_target(user, "get", target).await?;
+        let (sight, names) = (self.sight(user, target).await?, &target.resource.names);
+        match self.look(&sight).at(target.namespace, target.name) {
+            Ok(trouble) => Ok(Served::made(Arc::clone(&target.resource), trouble.to_object())),
+            Err(Unanswered::NotFound) => Err(Status::not_found(names, target.name)),
+            Err(Unanswered::Hidden) => {
+                let why = "those of the whole cluster are for who may list the troubles of all namespaces";
+                Err(Status::forbidden(names, target.name, why))
+            }
+        }
+    }
+
+    /// What is not fine, in one page. `remaining` says how many were left out.
+    pub(crate) async fn troubles(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        options: &ListOptions,
+    ) -> Result<Listing, Status> {
+        self.authorize_target(user, "list", target).await?;
+        let labels = LabelSelector::parse(&options.label_selector);
+        let labels = labels.map_err(|error| Status::bad_request(error.to_string()))?;
+        let fields = FieldSelector::parse(&target.resource, &options.field_selector);
+        let fields = fields.map_err(|error| Status::bad_request(error.to_string()))?;
+        let sight = self.sight(user, target).await?;
+        let survey = self.look(&sight).survey(target.namespace);
+        let objects = survey.troubles.iter().map(Trouble::to_object);
+        let selected = objects.filter(|it| labels.matches(it) && fields.matches(it));
+        Ok(Listing {
+            items: selected.map(|it| Served::made(Arc::clone(&target.resource), it)).collect(),
+            revision: sight.view.revision().0,
+            continue_token: None,
+            remaining: (survey.more > 0).then_some(survey.more as u64),
+        })
+    }
+
+    async fn sight(&self, user: &User, target: &Target<'_>) -> Result<Sight, Status> {
+        let subject = Subject::Object {
+            resource: &target.resource,
+            subresource: "",
+            namespace: "",
+            name: "",
+        };
+        let decision = self.decide(Attributes { user, verb: "list", subject, fields: "" }).await?;
+        let read = match &self.leaders {
+            None => Ok(self.store.read().await),
+            Some(leaders) => match select(self.store.read(), leaders.silent()).await {
+                Either::Left((view, _)) => Ok(view),
+                Either::Right((silence, _)) => Err(silence),
+            },
+        };
+        // The store may give up before anybody has said who is missing.
+        let given_up =
+            |error| Silence { since: self.now().wall, why: Status::from_store(&error).message };
+        let (view, silence) = match read.and_then(|view| view.map_err(given_up)) {
+            Ok(view) => (view, None),
+            Err(silence) => (self.store.local(), Some(silence)),
+        };
+        Ok(Sight { view, silence, sees_all: decision == Decision::Allow })
+    }
+
+    fn look<'a>(&self, sight: &'a Sight) -> Look<'a> {
+        Look {
+            state: sight,
+            now: self.now().wall,
+            sees_all: sight.sees_all,
+            leaderless: sight.silence.as_ref().map(|it| (it.since, &*it.why)),
+            store_is_full: !self.has_room(),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Servers of others that the API depends on: webhooks and APIServices.
+//!
+//! Nobody is called for this. A webhook is known to be down by its Service; one with a URL only by the pods that it has kept from
+//! being made ([`crate::refusal`]).
+
+use podium_types::GroupResource;
+use podium_types::kind::resources;
+use podium_types::object::{self, list_at};
+use serde_json::Value;
+
+use crate::glance::{changed, condition, text};
+use crate::place::{Inquiry, Place};
+use crate::trouble::{About, Finding, Severity, Trouble, quote};
+use crate::{Reason, service};
+
+const KINDS: [(&str, GroupResource); 3] = [
+    ("APIService", resources::API_SERVICES),
+    ("MutatingWebhookConfiguration", resources::MUTATING_WEBHOOK_CONFIGURATIONS),
+    ("ValidatingWebhookConfiguration", resources::VALIDATING_WEBHOOK_CONFIGURATIONS),
+];
+
+/// Whether it is one of these, in lower case.
+pub(crate) fn is_kind(kind: &str) -> bool {
+    KINDS.iter().any(|it| it.0.eq_ignore_ascii_case(kind))
+}
+
+pub(crate) fn all(inquiry: &Inquiry<'_>) -> Vec<Trouble> {
+    let of_kind = |(kind, resource)| {
+        inquiry.objects(&resource, None).map(move |it| examine(inquiry, kind, &it))
+    };
+    KINDS.into_iter().flat_map(of_kind).filter(Trouble::is_wrong).collect()
+}
+
+pub(crate) fn one(inquiry: &Inquiry<'_>, kind: &str, name: &str) -> Option<Trouble> {
+    let (kind, resource) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind))?;
+    Some(examine(inquiry, kind, &inquiry.get(resource, "", name)?))
+}
+
+/// Where the webhook of this name is set up, as kubectl takes it; for those who may know.
+pub(crate) fn configuration_of(inquiry: &Inquiry<'_>, webhook: &str) -> Option<String> {
+    if !inquiry.look.sees_all || !inquiry.may_search() {
+        return None;
+    }
+    let has = |it: &Value| list_at(it, &["webhooks"]).iter().any(|it| it["name"] == webhook);
+    KINDS.into_iter().find_map(|(kind, resource)| {
+        let found = inquiry.objects(&resource, None).find(has)?;
+        Some(format!("{}/{}", kind.to_lowercase(), object::name(&found)))
+    })
+}
+
+fn examine(inquiry: &Inquiry<'_>, kind: &str, object: &Value) -> Trouble {
+    let about = About::new(kind, "", object::name(object));
+    let delete = format!("`kubectl delete {} {}`", kind.to_lowercase(), about.name);
+    if kind == "APIService" {
+        let available = condition(object, "Available");
+        if available["status"] != "False" {
+            return about.fine("is available");
+        }
+        let own = || {
+            Finding::new(
+                Reason::APIServiceDown,
+                quote(text(available, &["message"])),
+                "Look at the log of its server.",
+            )
+        };
+        let behind = behind(inquiry, &object["spec"]["service"]).unwrap_or_else(own);
+        let next = format!("{} If it is not needed any more: {delete}", behind.next);
+        let finding = Finding { reason: Reason::APIServiceDown, next, ..behind };
+        let severity = finding.severity.max(Severity::Warning);
+        return finding
+            .with(severity)
+            .since(changed(available))
+            .told(&about, &format!("{about} is not available"));
+    }
+    let down = list_at(object, &["webhooks"]).iter().filter_map(|hook| {
+        let behind = behind(inquiry, &hook["clientConfig"]["service"])?;
+        let (severity, outcome) = match hook["failurePolicy"] == "Ignore" {
+            true => (Severity::Warning, "is passed over"),
+            false => (Severity::Critical, "all that it is for is refused"),
+        };
+        let severity =
+            if behind.severity == Severity::Waiting { behind.severity } else { severity };
+        let next = format!("{} To go on without the webhook: {delete}", behind.next);
+        let what = format!("The webhook {} does not answer, and {outcome}", text(hook, &["name"]));
+        Some(Finding { severity, reason: Reason::WebhookDown, next, ..behind }.told(&about, &what))
+    });
+    down.min_by_key(Trouble::rank)
+        .unwrap_or_else(|| about.fine("names no Service that is without a ready pod"))
+}
+
+/// Why nothing is behind the Service that a reference names, if nothing is. What to do is a whole sentence.
+fn behind(inquiry: &Inquiry<'_>, reference: &Value) -> Option<Finding> {
+    let (namespace, name) = (reference["namespace"].as_str()?, reference["name"].as_str()?);
+    let place = Place::new(inquiry, namespace);
+    if service::has_endpoint(&place, name) {
+        return None;
+    }
+    let bring = "Bring its server back.";
+    Some(match service::one(&place, name) {
+        Some(trouble) if trouble.is_wrong() => {
+            let finding = trouble.into_finding();
+            Finding { because: format!("in namespace {namespace}, {}", finding.because), ..finding }
+        }
+        Some(_) => Finding::new(
+            Reason::NoEndpoints,
+            format!("Service {namespace}/{name} has no pods"),
+            bring,
+        ),
+        None => Finding::new(
+            Reason::NoEndpoints,
+            format!("there is no Service {namespace}/{name}"),
+            bring,
+        ),
+    })
+}

@@ -1,0 +1,198 @@
+//! Containers that are not made, that end, or that do not pass their probes.
+
+use jiff::Timestamp;
+use podium_types::time::time_of;
+use serde_json::Value;
+
+use super::{Ailment, CRASHING, Pod, STARTING, UNREADY, UNSTARTED, image};
+use crate::Reason;
+use crate::glance::{changed, condition, text};
+use crate::place::Said;
+use crate::trouble::{Finding, Severity, quote, word};
+
+/// A container that has run for so long since its last end is over it; its node thinks the same.
+const RAN_WELL_SECONDS: i64 = 60;
+/// Probes of a program that has just begun fail as a rule.
+const WARMS_UP_SECONDS: i64 = 30;
+/// Ends that are the machine's doing.
+const NOT_ITS_FAULT: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
+
+/// The worst of what is wrong with the containers of a pod that is not over.
+pub(super) fn examine(pod: Pod<'_, '_>) -> Option<Ailment> {
+    let found = pod.statuses().filter_map(|status| {
+        let unstarted = unstarted(pod, status).map(|it| (UNSTARTED, it));
+        unstarted.or_else(|| crashing(pod, status)).or_else(|| unready(pod, status))
+    });
+    found.min_by_key(|(_, finding)| finding.rank())
+}
+
+/// The end that has failed a pod.
+pub(super) fn failure(pod: Pod<'_, '_>) -> Option<Finding> {
+    let ends = pod.statuses().map(|status| (status, &status["state"]["terminated"]));
+    let failed = ends.filter(|(_, end)| end["exitCode"].as_i64().is_some_and(|code| code != 0));
+    let found = failed.map(|(status, end)| ended(pod, status, end, Reason::PodFailed));
+    found.min_by_key(Finding::rank)
+}
+
+/// What a pod is at, of which nothing is known to be wrong.
+pub(super) fn awaited(pod: Pod<'_, '_>) -> String {
+    let Some(status) = pod.statuses().find(|it| it["ready"] != true) else {
+        return format!("node {} has to begin", pod.node_name());
+    };
+    let name = text(status, &["name"]);
+    if status["state"]["running"].is_object() {
+        format!("container {name} runs, and is waited for")
+    } else if text(status, &["imageID"]).is_empty() {
+        format!("container {name} is made, of the image {}", quote(text(status, &["image"])))
+    } else {
+        format!("container {name} is made")
+    }
+}
+
+fn unstarted(pod: Pod<'_, '_>, status: &Value) -> Option<Finding> {
+    let waiting = &status["state"]["waiting"];
+    let (reason, message) = (waiting["reason"].as_str()?, text(waiting, &["message"]));
+    let image = text(pod.spec_of(status), &["image"]);
+    match reason {
+        "ErrImagePull" | "ImagePullBackOff" | "InvalidImageName" | "ErrImageNeverPull" => {
+            Some(image::examine(pod, image, reason, message))
+        }
+        "CreateContainerConfigError" | "CreateContainerError" => {
+            Some(pod.lacking(message).unwrap_or_else(|| {
+                let because = format!(
+                    "container {} cannot be made ({})",
+                    text(status, &["name"]),
+                    quote(message)
+                );
+                Finding::new(Reason::StartFailed, because, "Correct that in the pod's spec")
+            }))
+        }
+        // While it is tried again, only events know that it has failed before.
+        _ if text(status, &["imageID"]).is_empty() => {
+            let failed = format!("Failed to pull image \"{image}\"");
+            let said = said(pod, status, "Failed", &failed, None)?;
+            Some(image::examine(pod, image, "ErrImagePull", &said.message))
+        }
+        _ => None,
+    }
+}
+
+fn crashing(pod: Pod<'_, '_>, status: &Value) -> Option<Ailment> {
+    let (state, restarts) = (&status["state"], status["restartCount"].as_i64().unwrap_or_default());
+    let is_between = state["terminated"].is_object();
+    let end = if is_between { &state["terminated"] } else { &status["lastState"]["terminated"] };
+    let code = end["exitCode"].as_i64()?;
+    let is_recent = pod.place.inquiry.is_within(RAN_WELL_SECONDS, time_of(&end["finishedAt"]));
+    let counts = match text(state, &["waiting", "reason"]) {
+        "CrashLoopBackOff" => true,
+        _ if is_between => code != 0,
+        _ => is_recent && (restarts > 1 || end["reason"] == "OOMKilled"),
+    };
+    if !counts || NOT_ITS_FAULT.contains(&text(end, &["reason"])) {
+        return None;
+    }
+    let finding = ended(pod, status, end, Reason::CrashLoop);
+    Some((if finding.reason == Reason::StartFailed { UNSTARTED } else { CRASHING }, finding))
+}
+
+/// Why a container has ended; `otherwise` if its own code is all that is known.
+fn ended(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Finding {
+    let (name, message) = (text(status, &["name"]), text(end, &["message"]));
+    let previous = if status["state"]["running"].is_object() { " --previous" } else { "" };
+    let logs = format!("`kubectl logs {} -c {}{previous}`", pod.argument(), word(name));
+    let began = time_of(&end["startedAt"]);
+    if end["reason"] == "OOMKilled" {
+        return out_of_memory(pod, status);
+    }
+    if end["reason"] == "StartError" {
+        let because = format!("the program of container {name} cannot be run ({})", quote(message));
+        return Finding::new(Reason::StartFailed, because, "Correct its command, or its image");
+    }
+    for kind in ["Liveness", "Startup"] {
+        let killed = format!("Container {name} failed {} probe", kind.to_lowercase());
+        if said(pod, status, "Killing", &killed, began).is_some() {
+            let why = said(pod, status, "Unhealthy", kind, began);
+            return probe(name, kind, why.as_ref().map_or("", |it| &it.message), &logs);
+        }
+    }
+    let words = if message.is_empty() { String::new() } else { format!(" ({})", quote(message)) };
+    let because = format!("container {name} ends with code {}{words}", end["exitCode"]);
+    if message.to_lowercase().contains("address already in use") {
+        return Finding::new(
+            Reason::PortTaken,
+            because,
+            "Have it listen on another port, or end what has this one",
+        );
+    }
+    match end["exitCode"] == 0 {
+        true => Finding::new(
+            otherwise,
+            because,
+            "Give it a command that keeps running; for work that ends, use a Job",
+        ),
+        false => Finding::new(otherwise, because, format!("Read what it said: {logs}")),
+    }
+}
+
+fn out_of_memory(pod: Pod<'_, '_>, status: &Value) -> Finding {
+    let name = text(status, &["name"]);
+    let limits = [pod.spec_of(status), &pod.object["spec"]];
+    match limits.into_iter().find_map(|it| it["resources"]["limits"]["memory"].as_str()) {
+        Some(limit) => Finding::new(
+            Reason::OutOfMemory,
+            format!("container {name} is killed for want of memory, of which it may take {limit}"),
+            "Raise resources.limits.memory, or have it take less",
+        ),
+        None => Finding::new(
+            Reason::OutOfMemory,
+            format!(
+                "container {name} is killed because node {} has no more memory",
+                pod.node_name()
+            ),
+            "Say in resources.requests.memory what it needs, so that it gets a node with room",
+        ),
+    }
+}
+
+fn unready(pod: Pod<'_, '_>, status: &Value) -> Option<Ailment> {
+    let began =
+        time_of(&status["state"]["running"]["startedAt"]).filter(|_| status["ready"] != true);
+    let kind = if status["started"] == false { "Startup" } else { "Readiness" };
+    let said = said(pod, status, "Unhealthy", kind, Some(began?))?;
+    let name = text(status, &["name"]);
+    let logs = format!("`kubectl logs {} -c {}`", pod.argument(), word(name));
+    let finding = probe(name, kind, &said.message, &logs);
+    let has_served = changed(condition(pod.object, "Ready")) > began;
+    Some(match pod.place.inquiry.is_within(WARMS_UP_SECONDS, began) && !has_served {
+        true => (STARTING, finding.with(Severity::Waiting)),
+        false => (UNREADY, finding),
+    })
+}
+
+fn probe(container: &str, kind: &str, message: &str, logs: &str) -> Finding {
+    let kind = kind.to_lowercase();
+    let why = message.split_once(": ").map(|it| format!(" ({})", quote(it.1))).unwrap_or_default();
+    Finding::new(
+        Reason::ProbeFailing,
+        format!("the {kind} probe of container {container} fails{why}"),
+        format!(
+            "Compare the port, the path and the times of its {kind}Probe with what the program does: {logs}"
+        ),
+    )
+}
+
+/// The newest event of a container that begins so, and is not from before `since`.
+fn said(
+    pod: Pod<'_, '_>,
+    status: &Value,
+    reason: &str,
+    begins: &str,
+    since: Option<Timestamp>,
+) -> Option<Said> {
+    let part = format!("{{{}}}", text(status, &["name"]));
+    pod.place.said(pod.object, reason, |event| {
+        text(event, &["involvedObject", "fieldPath"]).ends_with(&part)
+            && text(event, &["message"]).starts_with(begins)
+            && time_of(&event["lastTimestamp"]) >= since
+    })
+}

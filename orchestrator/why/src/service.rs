@@ -1,0 +1,237 @@
+//! Services that lead nowhere: for what is wrong with their pods, for their selector, or for their ports.
+
+use podium_types::LabelSelector;
+use podium_types::kind::resources;
+use podium_types::namespace::{DEFAULT, SYSTEM};
+use podium_types::object::{self, list_at};
+use serde_json::Value;
+
+use crate::glance::{Glance, text};
+use crate::place::Place;
+use crate::trouble::{Finding, Severity, Trouble, quote};
+use crate::{LISTED_MAX, Reason, pod, workload};
+
+/// Of the pods of a Service without endpoints, so many are asked why.
+const ASKED_MAX: usize = 16;
+/// Labels that are offered in the place of one that no pod has.
+const OFFERED_MAX: usize = 4;
+/// A Service and its pods are made together, in any order.
+const PODS_COME_WITHIN_SECONDS: i64 = 5;
+/// These lead to the nodes themselves.
+const BUILT_IN: [(&str, &str); 2] = [(DEFAULT, "kubernetes"), (SYSTEM, "kube-dns")];
+
+/// The labels that a workload gives its pods.
+pub(crate) struct Template {
+    kind: &'static str,
+    name: String,
+    labels: Value,
+}
+
+/// Each that leads nowhere costs a walk through the pods, so no more are examined than are listed.
+pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
+    let mut walks = 0;
+    let services = place.inquiry.objects(&resources::SERVICES, Some(place.name));
+    let told = services.filter_map(|service| {
+        serving(place, &service).or_else(|| {
+            walks += 1;
+            (walks <= LISTED_MAX).then(|| empty(place, &service))
+        })
+    });
+    told.filter(Trouble::is_wrong).collect()
+}
+
+/// How the Service of this name is.
+pub(crate) fn one(place: &Place<'_>, name: &str) -> Option<Trouble> {
+    let service = place.get(resources::SERVICES, name)?;
+    Some(serving(place, &service).unwrap_or_else(|| empty(place, &service)))
+}
+
+/// Whether a Service has a ready endpoint.
+pub(crate) fn has_endpoint(place: &Place<'_>, name: &str) -> bool {
+    slices(place, name).any(|slice| ready_endpoint(&slice).is_some())
+}
+
+/// How it is, if something is behind it or nothing has to be.
+fn serving(place: &Place<'_>, service: &Value) -> Option<Trouble> {
+    let name = object::name(service);
+    let about = place.about("Service", name);
+    if service["spec"]["type"] == "ExternalName" {
+        return Some(
+            about
+                .fine(&format!("is another name for {}", text(service, &["spec", "externalName"]))),
+        );
+    }
+    if BUILT_IN.contains(&(place.name, name)) && selector(service).is_none() {
+        return Some(about.fine("is served by the nodes"));
+    }
+    let pod = slices(place, name).find_map(|slice| {
+        ready_endpoint(&slice).map(|it| text(it, &["targetRef", "name"]).to_owned())
+    })?;
+    let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());
+    Some(match pod.and_then(|pod| wrong_port(place, service, &pod)) {
+        Some(finding) => finding.told(&about, &format!("{about} misses its pods")),
+        None => about.fine("has ready endpoints"),
+    })
+}
+
+/// Why nothing is behind it.
+fn empty(place: &Place<'_>, service: &Value) -> Trouble {
+    let about = place.about("Service", object::name(service));
+    let nowhere = format!("{about} leads nowhere");
+    let made = object::creation_timestamp(service);
+    let Some(selector) = selector(service) else {
+        let because = "it has no selector, and no EndpointSlice with a ready address";
+        let finding = Finding::new(
+            Reason::NoEndpoints,
+            because,
+            "Give it a selector, or make an EndpointSlice for it",
+        );
+        return finding
+            .with(place.inquiry.patient(PODS_COME_WITHIN_SECONDS, made))
+            .since(made)
+            .told(&about, &nowhere);
+    };
+    let pods = place.pods().values().flatten().filter(|it| it.is_active() && it.is_in(&selector));
+    let pods: Vec<&Glance<'_>> = pods.collect();
+    let follows = |finding: Finding, what: &str| {
+        let severity = if finding.severity == Severity::Warning {
+            Severity::Critical
+        } else {
+            finding.severity
+        };
+        Trouble {
+            follows: true,
+            affected: pods.len().max(1),
+            ..finding.with(severity).told(&about, what)
+        }
+    };
+    if let Some(ready) = pods.iter().find(|it| it.serves()) {
+        let waits = || Finding::waiting(Reason::Starting, "its pods are about to be entered");
+        return wrong_port(place, service, &ready.whole())
+            .unwrap_or_else(waits)
+            .told(&about, &nowhere);
+    }
+    let worst = workload::groups(place, pods.iter().copied().take(ASKED_MAX)).into_iter().next();
+    if let Some((([_, doing], finding), _)) = worst {
+        return follows(finding, &format!("{nowhere}, because its pods {doing}"));
+    }
+    match maker(place, &selector) {
+        Some(maker) if maker.is_wrong() => follows(maker.into_finding(), &nowhere),
+        Some(maker) => about.fine(&format!("has no pods, and {} wants none now", maker.about)),
+        None => {
+            let severity = place.inquiry.patient(PODS_COME_WITHIN_SECONDS, made);
+            unmatched(place, &selector).with(severity).since(made).told(&about, &nowhere)
+        }
+    }
+}
+
+fn selector(service: &Value) -> Option<LabelSelector> {
+    let labels = &service["spec"]["selector"];
+    labels.as_object().is_some_and(|it| !it.is_empty()).then(|| LabelSelector::from_map(labels))
+}
+
+fn slices<'p>(place: &'p Place<'_>, service: &str) -> impl Iterator<Item = Value> + use<'p> {
+    let all = place.slices.get_or_init(|| {
+        let mut all = std::collections::BTreeMap::<_, Vec<_>>::new();
+        for slice in place.inquiry.glances(&resources::ENDPOINT_SLICES, Some(place.name)) {
+            let service = slice.metadata.labels.get("kubernetes.io/service-name").copied();
+            all.entry(service.unwrap_or_default()).or_default().push(slice);
+        }
+        all
+    });
+    let own: &'p [Glance<'p>] = all.get(service).map_or(&[], Vec::as_slice);
+    own.iter().map(Glance::whole)
+}
+
+fn ready_endpoint(slice: &Value) -> Option<&Value> {
+    list_at(slice, &["endpoints"]).iter().find(|it| it["conditions"]["ready"] != false)
+}
+
+/// Pods need not say where they listen, so a number is only doubted if all containers do say it, and no port of the Service fits.
+fn wrong_port(place: &Place<'_>, service: &Value, pod: &Value) -> Option<Finding> {
+    let declared: Vec<&Value> =
+        pod::containers(pod).flat_map(|it| list_at(it, &["ports"])).collect();
+    let is_declared = |target: &Value| {
+        declared.iter().any(|it| it["containerPort"] == *target || it["name"] == *target)
+    };
+    let ports = list_at(service, &["spec", "ports"]);
+    // Other pods may have a name that this one lacks.
+    let is_led = |port: &Value| {
+        let has = |slice: Value| {
+            list_at(&slice, &["ports"])
+                .iter()
+                .any(|it| text(it, &["name"]) == text(port, &["name"]))
+        };
+        slices(place, object::name(service)).any(has)
+    };
+    let unnamed = ports
+        .iter()
+        .find(|it| it["targetPort"].is_string() && !is_declared(&it["targetPort"]) && !is_led(it));
+    let all_say =
+        list_at(pod, &["spec", "containers"]).iter().all(|it| !list_at(it, &["ports"]).is_empty());
+    let none_fits = all_say
+        && service["spec"]["clusterIP"] != "None"
+        && ports.iter().all(|it| it["targetPort"].is_number() && !is_declared(&it["targetPort"]));
+    let wrong = unnamed.or(ports.first().filter(|_| none_fits))?;
+    let name = |it: &&Value| match it["name"].as_str() {
+        Some(name) => format!("{} ({name})", it["containerPort"]),
+        None => it["containerPort"].to_string(),
+    };
+    let has = quote(&declared.iter().map(name).collect::<Vec<_>>().join(", "));
+    let has = if has.is_empty() {
+        "name no ports".to_owned()
+    } else {
+        format!("say that they listen on {has}")
+    };
+    let next = format!(
+        "Correct targetPort (`kubectl edit service {} -n {}`); if it is right, add it to the container's ports",
+        object::name(service),
+        place.name
+    );
+    let because = format!("its targetPort is {}, and they {has}", wrong["targetPort"]);
+    Some(Finding::new(Reason::WrongTargetPort, because, next))
+}
+
+/// How the workload is whose pods the selector would take.
+fn maker(place: &Place<'_>, selector: &LabelSelector) -> Option<Trouble> {
+    let templates = place.templates.get_or_init(|| {
+        let kinds = workload::KINDS
+            .into_iter()
+            .filter(|(kind, _)| !matches!(*kind, "CronJob" | "ReplicaSet"));
+        let of_kind = |(kind, resource)| {
+            place.inquiry.objects(&resource, Some(place.name)).map(move |it| Template {
+                kind,
+                name: object::name(&it).to_owned(),
+                labels: it["spec"]["template"]["metadata"]["labels"].clone(),
+            })
+        };
+        kinds.flat_map(of_kind).collect()
+    });
+    let template =
+        templates.iter().find(|it| selector.matches_labels(|key| it.labels[key].as_str()))?;
+    workload::one(place, template.kind, &template.name).into_iter().next()
+}
+
+/// No pod has these labels; what pods have under the same keys shows a slip of the pen.
+fn unmatched(place: &Place<'_>, selector: &LabelSelector) -> Finding {
+    let mut offered = std::collections::BTreeSet::new();
+    for pod in place.pods().values().flatten().filter(|it| it.is_active()) {
+        let own = selector.requirements().iter().filter_map(|it| {
+            pod.metadata.labels.get(it.key.as_str()).map(|value| format!("{}={value}", it.key))
+        });
+        offered.extend(Some(own.collect::<Vec<_>>().join(",")).filter(|it| !it.is_empty()));
+        if offered.len() == OFFERED_MAX {
+            break;
+        }
+    }
+    let offered = quote(&offered.into_iter().collect::<Vec<_>>().join("; "));
+    let offered = if offered.is_empty() { offered } else { format!(" (pods here have {offered})") };
+    Finding::new(
+        Reason::NoPodMatches,
+        format!("no pod has the labels {}{offered}", quote(&selector.to_string())),
+        format!(
+            "Correct its selector, or the pods' labels: `kubectl get pods -n {} --show-labels`",
+            place.name
+        ),
+    )
+}

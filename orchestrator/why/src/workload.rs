@@ -1,0 +1,292 @@
+//! Workloads: what is wrong with their pods, each cause once, and why pods that should be there are not.
+
+use std::collections::BTreeMap;
+
+use podium_types::kind::resources;
+use podium_types::time::time_of;
+use podium_types::{GroupResource, object};
+use serde_json::Value;
+
+use crate::glance::{Glance, changed, condition, holds, text};
+use crate::place::{Place, of};
+use crate::pod::{self, Ailment};
+use crate::trouble::{self, About, Finding, Severity, Trouble, quote};
+use crate::{Reason, refusal};
+
+/// A pod that has failed and was replaced is told for so long; it may lie there for days.
+const FAILED_TOLD_SECONDS: i64 = 600;
+
+pub(crate) const KINDS: [(&str, GroupResource); 7] = [
+    ("CronJob", resources::CRON_JOBS),
+    ("DaemonSet", resources::DAEMON_SETS),
+    ("Deployment", resources::DEPLOYMENTS),
+    ("Job", resources::JOBS),
+    ("ReplicaSet", resources::REPLICA_SETS),
+    ("ReplicationController", resources::REPLICATION_CONTROLLERS),
+    ("StatefulSet", resources::STATEFUL_SETS),
+];
+
+/// Pods with one cause: the first of them, and how many they are.
+pub(crate) type Group = (Ailment, usize);
+
+/// Of all workloads and pods of a namespace. A pod is told of its workload, if it has one.
+pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
+    let mut all = Vec::new();
+    for (kind, resource) in &KINDS {
+        for it in place.inquiry.glances(resource, Some(place.name)) {
+            let owner = it.owner().map(|(kind, _)| kind);
+            if !matches!(
+                (*kind, owner),
+                ("ReplicaSet", Some("Deployment")) | ("Job", Some("CronJob"))
+            ) {
+                all.extend(examine(place, kind, &it.whole()).into_iter().filter(Trouble::is_wrong));
+            }
+        }
+    }
+    for ((kind, name), pods) in place.pods() {
+        if kind.is_empty() {
+            let unwell = pods.iter().filter(|it| !it.is_calm());
+            all.extend(unwell.map(|it| pod::told(place, &it.whole())));
+        } else if !KINDS.iter().any(|(known, _)| known == kind) {
+            all.extend(foreign(place, kind, name));
+        }
+    }
+    all
+}
+
+/// Of one, whose kind is in lower case. Empty if it is not there.
+pub(crate) fn one(place: &Place<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+    if let Some((kind, resource)) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind)) {
+        return place.get(resource, name).map(|it| examine(place, kind, &it)).unwrap_or_default();
+    }
+    let is_meant = |it: &&(String, String)| {
+        !kind.is_empty() && it.0.eq_ignore_ascii_case(kind) && it.1 == name
+    };
+    let owner = place.pods().keys().find(is_meant);
+    owner.map(|(kind, name)| foreign(place, kind, name)).unwrap_or_default()
+}
+
+/// What is wrong with some pods, the worst first. Those that only start are left out where others are worse off.
+pub(crate) fn groups<'g>(
+    place: &Place<'_>,
+    pods: impl Iterator<Item = &'g Glance<'g>>,
+) -> Vec<Group> {
+    let mut groups = BTreeMap::<Reason, Group>::new();
+    for glance in pods.filter(|it| !it.is_calm()) {
+        let object = glance.whole();
+        let Some((doing, finding)) = pod::examine(place, &object) else { continue };
+        let is_over = doing == pod::FAILED
+            && (object["status"]["reason"] == "Terminated"
+                || !place.inquiry.is_within(FAILED_TOLD_SECONDS, finding.since));
+        if is_over || finding.rank() == (Severity::Waiting, Reason::Ending) {
+            continue;
+        }
+        let (first, count) =
+            groups.entry(finding.reason).or_insert_with(|| ((doing, finding.clone()), 0));
+        *count += 1;
+        if (finding.severity, finding.since) < (first.1.severity, first.1.since) {
+            *first = (doing, finding);
+        }
+    }
+    let mut groups: Vec<Group> = groups.into_values().collect();
+    groups.sort_by_key(|((_, finding), _)| finding.rank());
+    groups
+}
+
+/// At least one, the worst first.
+pub(crate) fn examine(place: &Place<'_>, kind: &str, object: &Value) -> Vec<Trouble> {
+    let about = place.about(kind, object::name(object));
+    let found = match kind {
+        "CronJob" => cron_job(place, &about, object),
+        "Job" => job(place, &about, object),
+        _ => lasting(place, &about, object),
+    };
+    settled(found)
+}
+
+fn settled(mut found: Vec<Trouble>) -> Vec<Trouble> {
+    if found.iter().any(|it| it.severity < Severity::Waiting) {
+        found.retain(|it| it.severity < Severity::Waiting);
+    }
+    trouble::of_one(found)
+}
+
+/// Of an owner whose kind is not known here: its pods tell all.
+fn foreign(place: &Place<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+    let (about, pods) = (place.about(kind, name), of(place.pods(), kind, name));
+    let found = of_pods(place, &about, &pods.iter().collect::<Vec<_>>());
+    if found.is_empty() {
+        vec![about.fine("has nothing wrong with its pods")]
+    } else {
+        settled(found)
+    }
+}
+
+fn of_pods<'g>(place: &Place<'_>, about: &About, pods: &[&'g Glance<'g>]) -> Vec<Trouble> {
+    let told = |(([one, several], finding), affected): Group| {
+        let what = match affected {
+            1 => format!("1 pod of {about} {one}"),
+            _ => format!("{affected} pods of {about} {several}"),
+        };
+        Trouble { affected, ..finding.told(about, &what) }
+    };
+    groups(place, pods.iter().copied()).into_iter().map(told).collect()
+}
+
+fn refused(place: &Place<'_>, about: &About, owner: &Value, lacks: usize) -> Option<Trouble> {
+    let finding = refusal::of(place, owner)?;
+    Some(Trouble {
+        affected: lacks,
+        ..finding.told(about, &format!("{about} cannot make its pods"))
+    })
+}
+
+fn active(pods: &[Glance<'_>]) -> usize {
+    pods.iter().filter(|it| it.is_active()).count()
+}
+
+fn number(value: &Value) -> usize {
+    value.as_u64().and_then(|it| it.try_into().ok()).unwrap_or_default()
+}
+
+/// Those whose pods are to run for good.
+fn lasting(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
+    let wanted = match &*about.kind {
+        "DaemonSet" => number(&object["status"]["desiredNumberScheduled"]),
+        _ => number(&object["spec"]["replicas"]),
+    };
+    let (mut pods, mut refusal) = (Vec::new(), None);
+    if about.kind == "Deployment" {
+        for set in of(place.sets(), "Deployment", &about.name) {
+            let own = of(place.pods(), "ReplicaSet", set.name());
+            let lacks = set.spec.replicas.saturating_sub(active(own));
+            if lacks > 0 && refusal.is_none() {
+                refusal = refused(place, about, &set.whole(), lacks);
+            }
+            pods.extend(own);
+        }
+    } else {
+        let own = of(place.pods(), &about.kind, &about.name);
+        if wanted > active(own) {
+            refusal = refused(place, about, object, wanted - active(own));
+        }
+        pods.extend(own);
+    }
+    let ready = pods.iter().filter(|it| it.serves()).count();
+    let mut found = of_pods(place, about, &pods);
+    found.extend(refusal);
+    if found.iter().all(|it| it.severity >= Severity::Waiting) {
+        found.extend(rollout(about, object, wanted));
+    }
+    for it in
+        found.iter_mut().filter(|it| it.severity == Severity::Warning && ready == 0 && wanted > 0)
+    {
+        it.severity = Severity::Critical;
+    }
+    let has = format!("has {ready} of {wanted} pods ready");
+    if found.is_empty() && ready < wanted {
+        let waits = Finding::waiting(Reason::Starting, "the others are about to be made");
+        found.push(Trouble {
+            affected: wanted - ready,
+            ..waits.told(about, &format!("{about} {has}"))
+        });
+    }
+    if found.is_empty() { vec![about.fine(&has)] } else { found }
+}
+
+fn rollout(about: &About, object: &Value, wanted: usize) -> Option<Trouble> {
+    let progress = condition(object, "Progressing");
+    let argument = format!("deployment/{} -n {}", about.name, about.namespace);
+    let finding = if object["spec"]["paused"] == true
+        && number(&object["status"]["updatedReplicas"]) < wanted
+    {
+        Finding::new(
+            Reason::Paused,
+            "it is paused",
+            format!("Let it go on: `kubectl rollout resume {argument}`"),
+        )
+        .with(Severity::Waiting)
+    } else if progress["reason"] == "ProgressDeadlineExceeded" {
+        let next = format!(
+            "Wait longer (progressDeadlineSeconds), or go back: `kubectl rollout undo {argument}`"
+        );
+        Finding::new(
+            Reason::RolloutStuck,
+            "new pods have not become ready within its deadline",
+            next,
+        )
+    } else {
+        return None;
+    };
+    Some(
+        finding
+            .since(changed(progress))
+            .told(about, &format!("The rollout of {about} stands still")),
+    )
+}
+
+/// A Job, told of itself or of its CronJob.
+fn job(place: &Place<'_>, about: &About, job: &Value) -> Vec<Trouble> {
+    let pods = of(place.pods(), "Job", object::name(job));
+    if holds(job, "Complete").or(holds(job, "SuccessCriteriaMet")).is_some() {
+        return vec![about.fine("has done its work")];
+    }
+    if let Some(failed) = holds(job, "Failed").or(holds(job, "FailureTarget")) {
+        let verdict = quote(text(failed, &["message"]));
+        let newest = pods.iter().filter(|it| !it.is_calm()).max_by_key(|it| it.created());
+        let last =
+            newest.and_then(|it| pod::examine(place, &it.whole())).filter(|it| it.0 == pod::FAILED);
+        let finding = match last {
+            Some((_, last)) => Finding {
+                reason: if last.reason == Reason::PodFailed {
+                    Reason::JobFailed
+                } else {
+                    last.reason
+                },
+                because: format!("{} ({verdict})", last.because),
+                ..last
+            },
+            None => Finding::new(
+                Reason::JobFailed,
+                verdict,
+                "Mend that or raise the limit, then delete the Job and make it anew",
+            ),
+        };
+        return vec![finding.since(changed(failed)).told(about, &format!("{about} has failed"))];
+    }
+    if job["spec"]["suspend"] == true {
+        return vec![suspended(about)];
+    }
+    let mut found = of_pods(place, about, &pods.iter().collect::<Vec<_>>());
+    let (wanted, running) = (number(&job["spec"]["parallelism"]), active(pods));
+    // Near its end a Job wants fewer pods than it may have.
+    let left = job["spec"]
+        .get("completions")
+        .map(|it| number(it).saturating_sub(number(&job["status"]["succeeded"])));
+    let lacks = wanted.min(left.unwrap_or(wanted)).saturating_sub(running);
+    if lacks > 0 {
+        found.extend(refused(place, about, job, lacks));
+    }
+    if found.is_empty() { vec![about.fine("is at work")] } else { found }
+}
+
+/// It is as its newest Job is.
+fn cron_job(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
+    if object["spec"]["suspend"] == true {
+        return vec![suspended(about)];
+    }
+    let last = time_of(&object["status"]["lastScheduleTime"]);
+    if let Some(finding) = refusal::of(place, object).filter(|it| it.since > last) {
+        return vec![finding.told(about, &format!("{about} cannot make its Job"))];
+    }
+    match of(place.jobs(), "CronJob", &about.name).iter().max_by_key(|it| it.created()) {
+        Some(newest) => job(place, about, &newest.whole()),
+        None => vec![about.fine("waits for its time")],
+    }
+}
+
+fn suspended(about: &About) -> Trouble {
+    let finding =
+        Finding::new(Reason::Paused, "it is suspended", "Set spec.suspend to false when it shall");
+    finding.with(Severity::Waiting).told(about, &format!("{about} does not run"))
+}

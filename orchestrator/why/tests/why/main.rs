@@ -1,0 +1,15 @@
+//! Faults as the cluster writes them down, and what is said of them. That it does write so, the campaign `troubles` shows.
+
+mod cluster;
+mod pods;
+mod workloads;
+mod world;
+
+#[test]
+fn every_reason_has_a_row_in_the_page() {
+    let page = include_str!("../../../../docs/why.md");
+    for reason in podium_why::Reason::ALL {
+        let word = format!("`{}`", reason.as_str());
+        assert!(page.lines().any(|row| row.starts_with('|') && row.contains(&word)), "{word}");
+    }
+}
