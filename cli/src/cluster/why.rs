@@ -1,0 +1,203 @@
+//! `podium why`: what is wrong, why, and what to do. The cluster finds that out (`troubles.podium.dev`); here it is asked and shown.
+
+use std::path::Path;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::objects::{list, text};
+use crate::connect::api::escaped;
+use crate::connect::{Api, Where};
+use crate::exit::Exit;
+use crate::output;
+
+const GROUP: &str = "/apis/podium.dev/v1";
+/// Where the troubles of the whole cluster are.
+const SYSTEM: &str = "kube-system";
+/// The worst first.
+const SEVERITIES: [&str; 4] = ["Critical", "Warning", "Waiting", "Fine"];
+/// What a name alone may be of.
+const GUESSES: [&str; 8] =
+    ["deployment", "statefulset", "daemonset", "cronjob", "job", "pod", "service", "node"];
+/// kubectl's short names.
+const SHORT: [(&str, &str); 10] = [
+    ("cj", "cronjob"),
+    ("deploy", "deployment"),
+    ("ds", "daemonset"),
+    ("no", "node"),
+    ("ns", "namespace"),
+    ("po", "pod"),
+    ("rc", "replicationcontroller"),
+    ("rs", "replicaset"),
+    ("sts", "statefulset"),
+    ("svc", "service"),
+];
+const OF_THE_CLUSTER: [&str; 7] = [
+    "apiservice",
+    "cluster",
+    "clusterupgrade",
+    "machine",
+    "mutatingwebhookconfiguration",
+    "node",
+    "validatingwebhookconfiguration",
+];
+
+/// About what.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// `KIND/NAME`, `KIND NAME`, a name alone, `upgrade` or `voters`; all that is wrong if left out.
+    #[arg(value_name = "OBJECT", num_args = 0..=2)]
+    about: Vec<String>,
+    /// Of the object; the context's if left out. Without an object: only this one.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// A kind in lower case, and a name.
+type Named = (String, String);
+
+/// Asks, tells, and ends with a code that says whether something is wrong.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let meant = meant(&options.about)?;
+    let (api, namespace) = (options.at.api(dir)?, options.namespace.as_deref());
+    if meant.is_empty() {
+        return all(&api, namespace);
+    }
+    let namespace = namespace.unwrap_or(api.namespace());
+    let Some(trouble) = worst(&api, namespace, &meant)? else {
+        let about = options.about.join(" ");
+        return Err(Exit::NotFound.because(format!(
+            "there is no {about} that could be asked about (in namespace {namespace}); `podium why` alone says all that is wrong"
+        )));
+    };
+    output::tell(&trouble, words(&trouble, ""))?;
+    match text(&trouble, "/severity") {
+        "Fine" => Ok(()),
+        "Waiting" => Err(Exit::Late.because("")),
+        _ => Err(Exit::Trouble.because("")),
+    }
+}
+
+/// All that the words may mean; nothing without words.
+fn meant(words: &[String]) -> anyhow::Result<Vec<Named>> {
+    let words: Vec<&str> = words.iter().flat_map(|it| it.split('/')).collect();
+    let named = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());
+    Ok(match words[..] {
+        [] => Vec::new(),
+        ["upgrade"] => vec![named("clusterupgrade", "cluster")],
+        ["voters"] => vec![named("cluster", "voters")],
+        [name] if !name.is_empty() => GUESSES.iter().map(|kind| named(kind, name)).collect(),
+        [kind, name] if !kind.is_empty() && !name.is_empty() => {
+            // `Deployments.apps`; the name of a kind may itself end as a plural does.
+            let kind = kind.split('.').next().unwrap_or(kind).to_lowercase();
+            match (SHORT.iter().find(|it| it.0 == kind), kind.strip_suffix('s')) {
+                (Some((_, long)), _) => vec![named(long, name)],
+                (None, Some(one)) => vec![named(one, name), named(&kind, name)],
+                (None, None) => vec![named(&kind, name)],
+            }
+        }
+        _ => return Err(Exit::Usage.because("name one object: KIND/NAME, KIND NAME, or NAME")),
+    })
+}
+
+fn path(namespace: &str, (kind, name): &Named) -> String {
+    let namespace = match &**kind {
+        "namespace" => name,
+        kind if OF_THE_CLUSTER.contains(&kind) => SYSTEM,
+        _ => namespace,
+    };
+    format!(
+        "{GROUP}/namespaces/{}/troubles/{}",
+        escaped(namespace),
+        escaped(&format!("{kind}.{name}"))
+    )
+}
+
+/// Of those that are there, the one that is worst off. That a guess may not be asked about is no refusal, unless none may.
+fn worst(api: &Api, namespace: &str, meant: &[Named]) -> anyhow::Result<Option<Value>> {
+    let (mut found, mut denied) = (Vec::new(), Vec::new());
+    for named in meant {
+        match api.read(&path(namespace, named)) {
+            Ok(trouble) => found.push(trouble),
+            Err(error) if Exit::of(&error) == Exit::NotFound => {}
+            Err(error) if Exit::of(&error) == Exit::Denied => denied.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+    if denied.len() == meant.len() {
+        return Err(denied.swap_remove(0));
+    }
+    Ok(found.into_iter().min_by_key(rank))
+}
+
+fn rank(trouble: &Value) -> usize {
+    SEVERITIES.iter().position(|it| trouble["severity"] == *it).unwrap_or_default()
+}
+
+/// Of a namespace; or of all, and for who may not see all of the context's.
+fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
+    let within = |namespace: &str| {
+        let list = api.read(&format!("{GROUP}/namespaces/{}/troubles", escaped(namespace)));
+        list.map(|list| (list, format!(" in namespace {namespace}")))
+    };
+    let (found, place) = match namespace {
+        Some(namespace) => within(namespace)?,
+        None => match api.read(&format!("{GROUP}/troubles")) {
+            Err(error) if Exit::of(&error) == Exit::Denied => within(api.namespace())?,
+            list => (list?, String::new()),
+        },
+    };
+    let troubles = list(&found, "/items");
+    let more = found["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
+    let is_wrong = troubles.iter().any(|it| it["severity"] != "Waiting");
+    let told = |it: &Value| {
+        let namespace =
+            Some(text(it, "/about/namespace")).filter(|it| !it.is_empty() && place.is_empty());
+        words(it, &namespace.map(|it| format!(" in {it}")).unwrap_or_default())
+    };
+    let mut parts: Vec<String> = troubles.iter().map(told).collect();
+    parts.extend((more > 0).then(|| format!("{more} more are left out.\n")));
+    parts.extend((!is_wrong).then(|| format!("Nothing is wrong{place}.\n")));
+    output::tell(&json!({"troubles": troubles, "more": more}), parts.join("\n"))?;
+    if is_wrong { Err(Exit::Trouble.because("")) } else { Ok(()) }
+}
+
+/// `place` is where it is, if the reader has not said that.
+fn words(trouble: &Value, place: &str) -> String {
+    let [severity, reason, cause, next] =
+        ["/severity", "/reason", "/cause", "/next"].map(|field| text(trouble, field));
+    match severity {
+        "Fine" => format!("{cause}\n"),
+        _ => format!("{severity}{place}: {reason}\n  {cause}\n  Next: {next}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_are_named_as_for_kubectl() {
+        let asked = |line: &str| {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            let first = meant(&words).ok()?.into_iter().next()?;
+            Some(path("shop", &first).replace("/apis/podium.dev/v1/namespaces/", ""))
+        };
+        for (line, expected) in [
+            ("deploy/web", "shop/troubles/deployment.web"),
+            ("Deployments.apps web", "shop/troubles/deployment.web"),
+            ("ds logs", "shop/troubles/daemonset.logs"),
+            ("nodes/n2", "kube-system/troubles/node.n2"),
+            ("ns old", "old/troubles/namespace.old"),
+            ("upgrade", "kube-system/troubles/clusterupgrade.cluster"),
+            ("pod/a?b", "shop/troubles/pod.a%3Fb"),
+        ] {
+            assert_eq!(asked(line).as_deref(), Some(expected), "{line}");
+        }
+        for line in ["pod/", "pod/a b", ""] {
+            assert_eq!(asked(line), None, "{line:?}");
+        }
+    }
+}
