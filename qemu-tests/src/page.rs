@@ -1,8 +1,14 @@
 //! Pages of `docs/` that people write and programs fill in: what stands between two marks is a program's.
+//!
+//! Programs read them, too: their links and blocks ([`text`]), the commands in these ([`steps`]), and what they do ([`reader`]).
 
 use std::path::Path;
 
 use anyhow::Context as _;
+
+pub mod reader;
+pub mod steps;
+pub mod text;
 
 /// Replaces what stands between the marks `<!-- NAME: begin -->` and `<!-- NAME: end -->` of a page.
 ///

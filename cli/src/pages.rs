@@ -1,0 +1,71 @@
+//! A test: what the pages tell people to type is what this program takes.
+
+use clap::Parser as _;
+use clap::error::ErrorKind;
+use podium_qemu_tests::page::{steps, text};
+
+use crate::Arguments;
+
+/// Where one program's words end and another's begin.
+const SEPARATORS: [&str; 5] = ["|", "||", "&&", "&", ";"];
+
+/// The words of each `podium` in a command, as far as the page knows them.
+fn calls(command: &str) -> Vec<Vec<String>> {
+    let joined = command.replace("\\\n", " ").replace("; ", " ; ");
+    let line = joined.lines().next().unwrap_or_default().trim_start_matches("$ ");
+    let words: Vec<String> = shlex::Shlex::new(line).collect();
+    let is_own = |word: &&String| !["<", ">", "2>", "$("].iter().any(|it| word.starts_with(it));
+    let programs = words.split(|word| SEPARATORS.contains(&word.as_str()));
+    let ours = programs.filter(|words| words.first().is_some_and(|name| name == "podium"));
+    ours.map(|words| words.iter().take_while(is_own).cloned().collect()).collect()
+}
+
+/// Why it is refused. A sentence may name a command without all that it needs, and with `NAME` for a value; a block may not.
+fn refusal(words: &[String], is_in_a_sentence: bool) -> Option<String> {
+    let known = words.iter().take_while(|word| *word != "…");
+    let error = Arguments::try_parse_from(known).err()?;
+    let is_open = is_in_a_sentence || words.iter().any(|word| word.contains(['…', '$']));
+    let is_fine = match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,
+        ErrorKind::MissingRequiredArgument
+        | ErrorKind::MissingSubcommand
+        | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+        | ErrorKind::InvalidValue
+        | ErrorKind::ValueValidation => is_open,
+        _ => false,
+    };
+    (!is_fine).then(|| error.to_string().lines().next().unwrap_or_default().to_owned())
+}
+
+#[test]
+fn every_podium_of_every_page_is_understood() {
+    let (mut tried, mut wrong) = (0, Vec::new());
+    for page in text::all().expect("the pages") {
+        let name = page.path.display();
+        let blocks = page.blocks.iter().filter(|it| matches!(&*it.language, "sh" | "console"));
+        let steps = blocks
+            .flat_map(|it| steps::of(&it.text).unwrap_or_else(|error| panic!("{name}: {error}")));
+        let sentences = page.spans.iter().map(|span| (span.clone(), true));
+        for (command, is_in_a_sentence) in steps.map(|it| (it.command, false)).chain(sentences) {
+            for words in calls(&command) {
+                tried += 1;
+                let refused = refusal(&words, is_in_a_sentence);
+                wrong.extend(refused.map(|why| format!("{name}: {}: {why}", words.join(" "))));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(tried > 100, "the pages write their commands in another way");
+}
+
+#[test]
+fn what_a_page_makes_up_is_found() {
+    let refusals = |command, is_in_a_sentence| {
+        calls(command).iter().filter_map(|words| refusal(words, is_in_a_sentence)).count()
+    };
+    assert_eq!(refusals("podium machine config n2 > n2.yaml  # it's saved", false), 0);
+    assert_eq!(refusals("podium machine apply", true), 0);
+    assert_eq!(refusals("podium machine apply", false), 1);
+    assert_eq!(refusals("podium levitate", true), 1);
+    assert_eq!(refusals("true | podium up \\\n  --wings 2; podium down --wings", false), 2);
+}
