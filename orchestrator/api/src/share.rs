@@ -1,7 +1,7 @@
 //! The part of the state that a node without a replica follows: what it needs for its work, and no more.
 //!
-//! Services and their ranges, EndpointSlices, Namespaces, ClusterTrustBundles, Nodes and Machines, all of them; pods that are bound to
-//! the node; and the ConfigMaps and Secrets that those pods refer to, as long as they do. A voter keeps one [`Share`] per node that follows
+//! Services and their ranges, EndpointSlices, Namespaces, ClusterTrustBundles, StubDomains, the TelemetryExport, Nodes and Machines, all of
+//! them; pods that are bound to the node; and the ConfigMaps and Secrets that those pods refer to, as long as they do. A voter keeps one [`Share`] per node that follows
 //! and says what it returns, piece by piece ([`Feed`]); the node keeps a [`podium_store::Mirror`].
 //!
 //! A share is pure: views and events in, changes out. Invariant: what the node holds is exactly `held`; a record never goes back to

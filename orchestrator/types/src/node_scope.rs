@@ -12,7 +12,7 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Read by every node, whole.
-pub const CLUSTER_WIDE: [GroupResource; 7] = [
+pub const CLUSTER_WIDE: [GroupResource; 9] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
@@ -20,6 +20,8 @@ pub const CLUSTER_WIDE: [GroupResource; 7] = [
     resources::ENDPOINT_SLICES,
     resources::SERVICE_CIDRS,
     resources::CLUSTER_TRUST_BUNDLES,
+    resources::STUB_DOMAINS,
+    resources::TELEMETRY_EXPORTS,
 ];
 
 /// Whether a pod is bound to the node of this name.

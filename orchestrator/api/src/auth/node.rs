@@ -1,7 +1,7 @@
 //! What a node may ask for: Kubernetes' Node authorizer.
 //!
-//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, Nodes and Machines; the pods
-//! that are bound to it, and the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease
+//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, the TelemetryExport,
+//! Nodes and Machines; the pods that are bound to it, and the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease
 //! and the status of its pods, removes its pods, asks for their tokens and certificates, and makes Events and counts them up.
 //!
 //! A certificate outlives the machine that has it, and names are given again: who has proven which machine it is must still be

@@ -16,6 +16,7 @@ fn example(resource: &str) -> Value {
         "apiservices" => {
             json!({"spec": {"group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1}})
         }
+        "telemetryexports" => json!({"spec": {"syslog": {"endpoint": "udp://192.0.2.1:514"}}}),
         "auditlogs" => {
             json!({"spec": {"machineLog": true, "policy": {"rules": [{"level": "None"}]}}})
         }
@@ -98,6 +99,7 @@ fn example(resource: &str) -> Value {
         "runtimeclasses" => json!({"handler": "runc"}),
         "servicecidrs" => json!({"spec": {"cidrs": ["203.0.113.0/24"]}}),
         "services" => json!({"spec": {"ports": [{"port": 80}]}}),
+        "stubdomains" => json!({"spec": {"nameservers": ["192.0.2.1"]}}),
         other => panic!("{other} has no example"),
     }
 }
@@ -142,7 +144,7 @@ fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
         "apiservices" => vec!["v1.example.com"],
-        "auditlogs" | "clusterupgrades" => vec!["cluster"],
+        "auditlogs" | "clusterupgrades" | "telemetryexports" => vec!["cluster"],
         "customresourcedefinitions" => vec!["lives.example.org"],
         "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
         _ => vec!["life-a", "life-b"],

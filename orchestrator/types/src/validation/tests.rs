@@ -1,6 +1,7 @@
 mod changes;
 mod content;
 mod projections;
+mod resolvers;
 mod workloads;
 
 use proptest::prelude::*;

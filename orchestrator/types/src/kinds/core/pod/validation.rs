@@ -70,6 +70,7 @@ fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
     }
     dns(report, path, spec);
+    hostname_override(report, path, spec);
     namespaces(report, path, spec);
     security(report, &path.child("securityContext"), &spec["securityContext"]);
     not_yet(report, path, spec);
@@ -136,6 +137,41 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
             "must not have more than 32 search paths",
         );
     }
+    search_paths(report, &path.child("searches"), searches);
+    for (index, option) in items(config, "options").iter().enumerate() {
+        if text(option, "name").is_empty() {
+            report.required(&path.child("options").index(index), "must not be empty");
+        }
+    }
+}
+
+/// A search path is a domain, in which underscores may be, or the root.
+fn search_paths(report: &mut Report, path: &Path<'_>, searches: &[Value]) {
+    let paths: Vec<&str> = searches.iter().filter_map(Value::as_str).collect();
+    if paths.join(" ").len() > 2048 {
+        let detail =
+            "must not have more than 2048 characters (including spaces) in the search list";
+        report.invalid(path, searches.to_vec(), detail);
+    }
+    for (index, search) in paths.into_iter().enumerate().filter(|(_, it)| *it != ".") {
+        let domain = search.strip_suffix('.').unwrap_or(search).replace('_', "a");
+        report.reasons(&path.index(index), search, names::dns_subdomain(&domain));
+    }
+}
+
+/// It is the whole of the name that the kernel is told (KEP-4762).
+fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let Some(name) = spec["hostnameOverride"].as_str() else { return };
+    let path = path.child("hostnameOverride");
+    for field in ["setHostnameAsFQDN", "hostNetwork"] {
+        if spec[field] == true {
+            report.forbidden(&path, &format!("may not be specified when {field} is true"));
+        }
+    }
+    if name.len() > 64 {
+        report.too_long(&path, "may not be more than 64 bytes");
+    }
+    report.reasons(&path, name, names::dns_subdomain(name));
 }
 
 /// A namespace is the pod's own or the node's, and a pod with users of its own could do nothing in one of the node's.

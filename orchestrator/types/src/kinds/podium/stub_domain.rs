@@ -1,0 +1,97 @@
+//! StubDomain, our own kind: `podium.dev/v1`, cluster-scoped. A domain whose names pods get from name servers of its own.
+//!
+//! Its name is the domain, so no two say different things of one.
+//!
+//! Deliberately elsewhere: asking them (`podium_dns`).
+
+use std::net::{IpAddr, SocketAddr};
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::object::{self, list_at};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report};
+use crate::{GroupResource, names};
+
+/// `stubdomains.podium.dev`
+pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "stubdomains");
+
+/// Its names are answered by the cluster itself.
+const CLUSTER_DOMAIN: &str = "cluster.local";
+/// Each that is dead is watched by every node.
+const NAMESERVERS_MAX: usize = 8;
+const PORT: u16 = 53;
+
+/// Where a StubDomain's names are asked, in order.
+#[must_use]
+pub fn nameservers(object: &Value) -> Vec<SocketAddr> {
+    written(object).filter_map(nameserver).collect()
+}
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "StubDomain", StubDomain)
+    }
+}
+
+struct StubDomain;
+
+impl Rules for StubDomain {
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        let mut reasons = names::dns_subdomain(name);
+        if name.split('.').any(|label| label.len() > 63) {
+            reasons.push("must have at most 63 characters between two dots".to_owned());
+        }
+        if format!(".{name}").ends_with(&format!(".{CLUSTER_DOMAIN}")) {
+            reasons.push(format!("the names of {CLUSTER_DOMAIN} are the cluster's own"));
+        }
+        reasons
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let spec = Path::Root.child("spec");
+        let path = spec.child("nameservers");
+        match written(object).count() {
+            0 => report.required(&path, &format!("who answers for {}", object::name(object))),
+            count if count > NAMESERVERS_MAX => report.too_many(&path, count, NAMESERVERS_MAX),
+            _ => {}
+        }
+        let mut seen = Vec::new();
+        for (index, text) in written(object).enumerate() {
+            match nameserver(text) {
+                None => {
+                    let detail = "must be the address of one host, with a port or without (192.0.2.1, 192.0.2.1:8600, [2001:db8::1]:53)";
+                    report.invalid(&path.index(index), text, detail);
+                }
+                Some(server) if seen.contains(&server) => {
+                    report.duplicate(&path.index(index), text);
+                }
+                Some(server) => seen.push(server),
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("Nameservers", "Who is asked, in this order."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let servers = written(object).collect::<Vec<_>>().join(",");
+        vec![name(object), servers.into(), since_creation(object, now)]
+    }
+}
+
+fn written(object: &Value) -> impl Iterator<Item = &str> {
+    list_at(object, &["spec", "nameservers"]).iter().map(|it| it.as_str().unwrap_or_default())
+}
+
+fn nameserver(text: &str) -> Option<SocketAddr> {
+    let plain = || text.parse::<IpAddr>().ok().map(|address| SocketAddr::new(address, PORT));
+    let server: SocketAddr = text.parse().ok().or_else(plain)?;
+    (server.port() != 0 && !server.ip().is_unspecified() && !server.ip().is_multicast())
+        .then_some(server)
+}

@@ -1,0 +1,48 @@
+//! What pods and administrators say about names.
+
+use serde_json::{Value, json};
+
+use super::{pod, refused};
+use crate::kinds::podium::stub_domain;
+use crate::resource::of;
+
+/// The fields that are refused.
+fn fields(kind: &str, object: Value) -> Vec<String> {
+    let lines = refused(of(kind), object);
+    lines.iter().filter_map(|line| Some(line.split_once(": ")?.0.to_owned())).collect()
+}
+
+#[test]
+fn a_pods_resolver_and_name_are_what_a_machine_can_have() {
+    let long = vec![vec!["a".repeat(60); 4].join("."); 9];
+    for (mut spec, field) in [
+        (json!({"dnsConfig": {"searches": [".", "a.b.", "_x.c"]}}), None),
+        (json!({"dnsConfig": {"searches": ["a\nb"]}}), Some("spec.dnsConfig.searches[0]")),
+        (json!({"dnsConfig": {"searches": long}}), Some("spec.dnsConfig.searches")),
+        (json!({"dnsConfig": {"options": [{"value": "2"}]}}), Some("spec.dnsConfig.options[0]")),
+        (json!({"hostnameOverride": "a.example.org"}), None),
+        (json!({"hostnameOverride": "a".repeat(65)}), Some("spec.hostnameOverride")),
+        (json!({"hostnameOverride": "a", "hostNetwork": true}), Some("spec.hostnameOverride")),
+    ] {
+        spec["containers"] = json!([{"name": "c", "image": "i:1"}]);
+        assert_eq!(fields("Pod", pod(spec.clone())), Vec::from_iter(field), "{spec}");
+    }
+}
+
+#[test]
+fn a_stub_domain_is_not_the_clusters_and_has_servers() {
+    let stub = |name: &str, servers: &[&str]| json!({"metadata": {"name": name}, "spec": {"nameservers": servers}});
+    let good = stub("10.in-addr.arpa", &["192.0.2.1", "[2001:db8::1]:8600"]);
+    let servers: Vec<String> =
+        stub_domain::nameservers(&good).iter().map(ToString::to_string).collect();
+    assert_eq!(servers, ["192.0.2.1:53", "[2001:db8::1]:8600"]);
+    for (object, field) in [
+        (good, None),
+        (stub("svc.cluster.local", &["192.0.2.1"]), Some("metadata.name")),
+        (stub("corp", &[]), Some("spec.nameservers")),
+        (stub("corp", &["ns.corp"]), Some("spec.nameservers[0]")),
+        (stub("corp", &["192.0.2.1", "192.0.2.1:53"]), Some("spec.nameservers[1]")),
+    ] {
+        assert_eq!(fields("StubDomain", object), Vec::from_iter(field));
+    }
+}
