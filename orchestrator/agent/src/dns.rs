@@ -1,12 +1,19 @@
 //! The files that a pod's resolver reads, as texts: `resolv.conf`, `hosts`, `hostname`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use podium_types::k8s::api::core::v1::{Pod, PodSpec};
 
 /// The kernel's limit of a host name, less the terminating zero.
 const HOSTNAME_BYTES_MAX: usize = 63;
+/// What sethostname(2) takes: a name with its domain is refused beyond it, for cut it would be another.
+const FULL_NAME_BYTES_MAX: usize = 64;
+/// No resolver reads more (resolv.conf(5)).
+const NAMESERVERS_MAX: usize = 3;
+/// A pod may have so many search paths with those of cluster and node, and so long a line of them.
+const SEARCHES_MAX: usize = 32;
+const SEARCHES_BYTES_MAX: usize = 2048;
 
 /// What a resolver is told.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,6 +43,20 @@ impl Resolver {
             Some((name, value)) => self.options.insert(name.to_owned(), Some(value.to_owned())),
             None => self.options.insert(option.to_owned(), None),
         };
+    }
+
+    /// Leaves each server and path once, and the first ones of too many.
+    fn trim(&mut self) {
+        for (list, most) in
+            [(&mut self.nameservers, NAMESERVERS_MAX), (&mut self.searches, SEARCHES_MAX)]
+        {
+            let mut seen = BTreeSet::new();
+            list.retain(|entry| seen.insert(entry.clone()));
+            list.truncate(most);
+        }
+        while self.searches.join(" ").len() > SEARCHES_BYTES_MAX {
+            self.searches.pop();
+        }
     }
 
     fn print(&self) -> String {
@@ -90,12 +111,7 @@ pub(crate) fn resolv_conf(
             resolver.options.insert(option.name.clone().unwrap_or_default(), option.value.clone());
         }
     }
-    let mut seen = Vec::new();
-    resolver.searches.retain(|search| {
-        let new = !seen.contains(search);
-        seen.push(search.clone());
-        new
-    });
+    resolver.trim();
     resolver.print()
 }
 
@@ -105,6 +121,11 @@ pub(crate) fn names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>)
     let given = |value: Option<&String>| value.filter(|value| !value.is_empty()).cloned();
     if let Some(name) = given(spec.and_then(|spec| spec.hostname_override.as_ref())) {
         return (name, None);
+    }
+    // On the node's network it has the node's name, as the kernel tells it.
+    let on_host = spec.filter(|spec| spec.host_network == Some(true));
+    if let Some(node) = given(on_host.and_then(|spec| spec.node_name.as_ref())) {
+        return (node, None);
     }
     let name = given(spec.and_then(|spec| spec.hostname.as_ref()))
         .unwrap_or_else(|| shortened(pod.metadata.name.as_deref().unwrap_or_default()));
@@ -122,6 +143,18 @@ pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> String {
         Some(domain) if full => format!("{name}.{domain}"),
         Some(_) | None => name,
     }
+}
+
+/// Whether the kernel takes the pod's host name; if not, why, for its owner.
+pub(crate) fn check_hostname(pod: &Pod, cluster_domain: &str) -> Result<(), String> {
+    let name = hostname(pod, cluster_domain);
+    if name.len() <= FULL_NAME_BYTES_MAX {
+        return Ok(());
+    }
+    Err(format!(
+        "spec.setHostnameAsFQDN: {name} has {} characters, and a host name at most {FULL_NAME_BYTES_MAX}",
+        name.len()
+    ))
 }
 
 /// A pod's `/etc/hosts`. Programs and tests know by kubelet's first line whose the file is.
@@ -168,7 +201,7 @@ fn shortened(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{hostname, hosts, resolv_conf};
+    use super::{check_hostname, hostname, hosts, resolv_conf};
     use podium_types::k8s::api::core::v1::Pod;
     use serde_json::{Value, json};
     use std::net::IpAddr;
@@ -214,6 +247,32 @@ mod tests {
         let spec = json!({"dnsPolicy": "None", "dnsConfig": {"nameservers": ["1.1.1.1"], "searches": ["a.b"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "rotate"}]}});
         assert_eq!(resolver(&spec), "search a.b\nnameserver 1.1.1.1\noptions ndots:2 rotate\n");
+    }
+
+    #[test]
+    fn what_the_pod_adds_comes_once_and_as_far_as_a_resolver_reads() {
+        let searches: Vec<String> = (0..32).map(|number| format!("d{number}")).collect();
+        let servers = ["10.96.0.10", "192.0.2.1", "192.0.2.2", "192.0.2.3"];
+        let text = resolver(&json!({"dnsConfig": {"nameservers": servers, "searches": searches}}));
+        let end =
+            " d27\nnameserver 10.96.0.10\nnameserver 192.0.2.1\nnameserver 192.0.2.2\noptions";
+        assert!(text.contains(end), "{text}");
+    }
+
+    #[test]
+    fn a_pod_on_the_nodes_network_has_the_nodes_name() {
+        let pod = pod(&json!({"hostNetwork": true, "nodeName": "n1", "hostname": "web"}));
+        assert_eq!(hostname(&pod, "cluster.local"), "n1");
+    }
+
+    #[test]
+    fn a_full_name_that_the_kernel_would_refuse_is_named() {
+        let check = |letters: usize| {
+            let spec = json!({"subdomain": "a".repeat(letters), "setHostnameAsFQDN": true});
+            check_hostname(&pod(&spec), "cluster.local")
+        };
+        assert_eq!(check(35), Ok(()));
+        assert!(check(36).is_err_and(|why| why.contains("has 65 characters")));
     }
 
     #[test]

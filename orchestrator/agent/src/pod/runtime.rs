@@ -207,6 +207,7 @@ impl PodRuntime {
             }
             return shim.subscribe().await.map(Some).map_err(|error| describe(&error));
         }
+        dns::check_hostname(&self.pod(), &self.host.config.cluster_domain)?;
         let _permit = self.host.starts.acquire().await.map_err(|error| error.to_string())?;
         sandbox::clear(&self.dir(), &self.group()).await?;
         let runtime = Arc::clone(self);
