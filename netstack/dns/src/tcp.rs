@@ -4,18 +4,22 @@
 //! connection of the client that has the most makes it.
 
 use std::convert::Infallible;
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use hickory_server::net::runtime::TokioTime;
+use hickory_resolver::proto::op::SerialMessage;
+use hickory_server::net::DnsStreamHandle as _;
 use hickory_server::net::runtime::iocompat::AsyncIoTokioAsStd;
-use hickory_server::net::xfer::Protocol;
-use hickory_server::server::{Request, RequestHandler, ResponseHandle, TimeoutStream};
+use hickory_server::server::TimeoutStream;
 use podium_limits::{Bounds, Strangers};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+
+use crate::names::{Desk, Names, Step};
+use crate::wire::Transport;
 
 /// Each may hold a message of 64 KiB and a descriptor. A resolver needs one (RFC 7766, 6.2.2), a node has some 100 pods.
 const CONNECTIONS: Bounds = Bounds { all: 128, each: 8 };
@@ -27,10 +31,7 @@ const ANSWERS_MAX: usize = 32;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Answers for ever; the connections end with it.
-pub(crate) async fn serve<Handler: RequestHandler + Clone>(
-    listener: TcpListener,
-    handler: Handler,
-) {
+pub(crate) async fn serve(listener: TcpListener, names: Names) -> io::Result<()> {
     let clients = Strangers::new(CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
@@ -44,11 +45,11 @@ pub(crate) async fn serve<Handler: RequestHandler + Clone>(
         };
         let (closer, displaced) = oneshot::channel::<Infallible>();
         let place = clients.enter(client.ip(), closer);
-        let handler = handler.clone();
+        let names = names.clone();
         connections.spawn(async move {
             let _place = place;
             tokio::select! {
-                () = answer(stream, client, &handler) => {}
+                () = answer(stream, client, &names) => {}
                 // Nothing is ever sent: it has to make room.
                 _ = displaced => {}
             }
@@ -56,18 +57,26 @@ pub(crate) async fn serve<Handler: RequestHandler + Clone>(
     }
 }
 
-async fn answer(stream: TcpStream, client: SocketAddr, handler: &impl RequestHandler) {
-    let (questions, answers) = hickory_server::net::tcp::TcpStream::from_stream_with_buffer_size(
-        AsyncIoTokioAsStd(stream),
-        client,
-        ANSWERS_MAX,
-    );
+async fn answer(stream: TcpStream, client: SocketAddr, names: &Names) {
+    let (questions, mut answers) =
+        hickory_server::net::tcp::TcpStream::from_stream_with_buffer_size(
+            AsyncIoTokioAsStd(stream),
+            client,
+            ANSWERS_MAX,
+        );
     let mut questions = TimeoutStream::new(questions, IDLE);
     while let Some(Ok(question)) = questions.next().await {
         let (bytes, _) = question.into_parts();
-        // Who says what cannot be read has nothing to say.
-        let Ok(request) = Request::from_bytes(bytes, client, Protocol::Tcp) else { return };
-        let answer = ResponseHandle::new(client, answers.clone(), Protocol::Tcp);
-        handler.handle_request::<_, TokioTime>(&request, answer).await;
+        let mut desk = Desk::default();
+        let answer = match names.answer(&bytes, (client.ip(), Transport::Tcp), &mut desk) {
+            Step::Answered => Some(desk.out),
+            Step::Later(later) => later.answer().await,
+            Step::Ignored => None,
+        };
+        // Who says what is no question has nothing to say.
+        let Some(answer) = answer else { return };
+        if answers.send(SerialMessage::new(answer, client)).is_err() {
+            return;
+        }
     }
 }

@@ -1,286 +1,262 @@
 //! The names of a cluster, as a pure view of its services.
 //!
-//! Invariants: a name has at most one address record per address; names are lower case, without the trailing dot; replacing
-//! a service removes every record that the service had and no other.
+//! ```text
+//!  cluster.local                        SOA, NS
+//!   ├─ dns-version                      TXT
+//!   ├─ ns.dns                           the name server's address
+//!   ├─ 10-1-2-3.NAMESPACE.pod           that address
+//!   └─ SERVICE.NAMESPACE.svc            its addresses, its pods' if it is headless, or an alias
+//!       ├─ HOSTNAME or 10-1-2-3         one of its pods
+//!       └─ _PORT._PROTOCOL              SRV
+//! ```
+//!
+//! No name is kept: a question is taken apart, and costs one look-up of its service, whether that is there or not. A name above one
+//! that exists, exists (RFC 8020). Names are lower case, without the trailing dot.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod reverse;
+mod service;
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+
+use self::service::Entry;
+pub use self::service::{Backend, Port, Service, ServiceKind};
 
 /// The version of the specification that the zone follows, as its `dns-version` record says.
 const SCHEMA_VERSION: &str = "1.1.0";
 
-/// A service, as far as names are concerned.
+/// What a record says that is no address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Service {
-    /// Its namespace.
-    pub namespace: String,
-    /// Its name.
-    pub name: String,
-    /// What its name stands for.
-    pub kind: ServiceKind,
-    /// Its named and unnamed ports.
-    pub ports: Vec<Port>,
-}
-
-/// What a service's name stands for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ServiceKind {
-    /// Virtual addresses.
-    Cluster(Vec<IpAddr>),
-    /// The pods themselves.
-    Headless(Vec<Backend>),
-    /// Another name.
-    External(String),
-}
-
-/// A pod behind a headless service. Only ready ones belong here, unless the service publishes all.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Backend {
-    /// Its address.
-    pub address: IpAddr,
-    /// Its name under the service's; made from the address if it has none.
-    pub hostname: Option<String>,
-    /// Its ports, by name, where they differ from the service's.
-    pub ports: Vec<Port>,
-}
-
-/// A port that has an SRV record if it has a name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Port {
-    /// May be empty.
-    pub name: String,
-    /// `tcp`, `udp` or `sctp`.
-    pub protocol: &'static str,
-    /// The number.
-    pub port: u16,
-}
-
-/// What a record says.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Data {
-    /// A or AAAA.
-    Address(IpAddr),
+pub(crate) enum Data {
     /// CNAME.
     Alias(String),
     /// PTR.
     Pointer(String),
-    /// SRV.
-    Server {
-        /// The port.
-        port: u16,
-        /// The name that has the address.
-        target: String,
-    },
+    /// SRV, and the addresses that its target has.
+    Server { port: u16, target: String, addresses: Vec<IpAddr> },
     /// TXT.
-    Text(String),
+    Text(&'static str),
+    /// NS.
+    NameServer(String),
+    /// SOA.
+    Authority,
 }
 
 /// Which records a question is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// A.
+pub(crate) enum Kind {
     V4,
-    /// AAAA.
     V6,
-    /// CNAME.
     Alias,
-    /// PTR.
     Pointer,
-    /// SRV.
-    Server,
-    /// TXT.
+    /// SRV: no more than so many, for no more fit into the answer.
+    Servers(usize),
     Text,
+    NameServer,
+    Authority,
     /// Anything else: the name may exist, but has no such records.
     Other,
 }
 
 /// What the zone says to a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub(crate) enum Answer<'a> {
+    /// These, all of the family that was asked for.
+    Addresses(Cow<'a, [IpAddr]>),
     /// These records.
     Records(Vec<Data>),
     /// The name is another one's alias, which is asked for next.
-    Alias(String),
+    Alias(&'a str),
     /// The name exists without such records.
     NoData,
     /// The name does not exist.
     NoSuchName,
+    /// It may exist: the zone has not been told everything yet.
+    NotKnownYet,
     /// The name is none of this zone's.
     Elsewhere,
 }
 
 /// All names of the cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Zone {
     domain: String,
-    /// The records of a name, each with the services it comes from.
-    names: BTreeMap<String, BTreeMap<Data, BTreeSet<(String, String)>>>,
-    /// The names that have records of a service.
-    owned: BTreeMap<(String, String), BTreeSet<String>>,
+    /// By `name.namespace`; only those that have a name.
+    services: HashMap<Box<str>, Entry>,
+    /// How many of them a namespace has.
+    namespaces: HashMap<Box<str>, usize>,
+    /// What addresses are called, up to `.svc`.
+    pointers: BTreeSet<(IpAddr, Box<str>)>,
+    /// Networks, and the lengths of their prefixes.
+    ranges: Vec<(IpAddr, u8)>,
+    own: Vec<IpAddr>,
+    is_whole: bool,
 }
 
 impl Zone {
-    /// A zone without services. `domain` is usually `cluster.local`.
+    /// A zone without services, that is served at the addresses `own`. `domain` is usually `cluster.local`.
     #[must_use]
-    pub fn new(domain: &str) -> Self {
-        let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-        Self { domain, names: BTreeMap::new(), owned: BTreeMap::new() }
+    pub fn new(domain: &str, own: &[IpAddr]) -> Self {
+        Self {
+            domain: plain(domain),
+            services: HashMap::new(),
+            namespaces: HashMap::new(),
+            pointers: BTreeSet::new(),
+            ranges: Vec::new(),
+            own: sorted(own.to_vec()),
+            is_whole: false,
+        }
     }
 
-    /// The cluster's domain.
-    #[must_use]
-    pub fn domain(&self) -> &str {
-        &self.domain
+    /// It has been told of all services. Until then it does not say that a name is not there, for that would be remembered.
+    pub fn set_whole(&mut self) {
+        self.is_whole = true;
+    }
+
+    /// The networks that are the cluster's own, each with the length of its prefix: nobody else is asked what an address of them is
+    /// called.
+    pub fn set_ranges(&mut self, ranges: Vec<(IpAddr, u8)>) {
+        self.ranges = ranges;
     }
 
     /// Adds a service, or replaces the one of that name.
-    pub fn replace(&mut self, service: &Service) {
+    pub fn replace(&mut self, service: Service) {
         self.remove(&service.namespace, &service.name);
-        let owner = (service.namespace.clone(), service.name.clone());
-        for (name, data) in self.records_of(service) {
-            self.owned.entry(owner.clone()).or_default().insert(name.clone());
-            self.names.entry(name).or_default().entry(data).or_default().insert(owner.clone());
-        }
+        let key = format!("{}.{}", service.name, service.namespace);
+        let namespace = service.namespace.as_str().into();
+        let Some(entry) = Entry::of(service) else { return };
+        *self.namespaces.entry(namespace).or_default() += 1;
+        self.pointers.extend(entry.pointers(&key));
+        self.services.insert(key.into(), entry);
     }
 
     /// Removes a service; one that is not there is no error.
     pub fn remove(&mut self, namespace: &str, name: &str) {
-        let owner = (namespace.to_owned(), name.to_owned());
-        for name in self.owned.remove(&owner).unwrap_or_default() {
-            let Some(records) = self.names.get_mut(&name) else { continue };
-            records.retain(|_, owners| {
-                owners.remove(&owner);
-                !owners.is_empty()
-            });
-            if records.is_empty() {
-                self.names.remove(&name);
-            }
+        let key = format!("{name}.{namespace}");
+        let Some(entry) = self.services.remove(key.as_str()) else { return };
+        for pointer in entry.pointers(&key) {
+            self.pointers.remove(&pointer);
+        }
+        match self.namespaces.get_mut(namespace) {
+            Some(count) if *count > 1 => *count -= 1,
+            Some(_) | None => drop(self.namespaces.remove(namespace)),
         }
     }
 
-    /// Answers a question. `name` may have any case and a trailing dot.
-    #[must_use]
-    pub fn lookup(&self, name: &str, kind: Kind) -> Answer {
-        let name = name.trim_end_matches('.').to_ascii_lowercase();
-        if let Some(records) = self.names.get(&name) {
-            return select(records.keys(), kind);
-        }
-        let Some(inside) = self.inside(&name) else {
-            return Answer::Elsewhere;
+    pub(crate) fn domain(&self) -> &str {
+        &self.domain
+    }
+
+    /// The end of a name that this zone has answered for, at which its authority begins.
+    pub(crate) fn apex(&self, name: &str) -> &str {
+        reverse::apex(name).unwrap_or(&self.domain)
+    }
+
+    /// Answers a question for a [`plain`] name.
+    pub(crate) fn lookup(&self, name: &str, kind: Kind) -> Answer<'_> {
+        let answer = match (below(name, &self.domain), reverse::apex(name)) {
+            (Some(inside), _) => self.inside(inside, name, kind),
+            (None, Some(_)) => self.pointer(name, kind),
+            (None, None) => Answer::Elsewhere,
         };
-        if inside == "dns-version" {
-            return select([Data::Text(SCHEMA_VERSION.to_owned())].iter(), kind);
-        }
-        if let Some(address) = pod_address(inside) {
-            return select([Data::Address(address)].iter(), kind);
-        }
-        if inside.is_empty() || self.has_names_below(&name) {
-            Answer::NoData
-        } else {
-            Answer::NoSuchName
+        match answer {
+            Answer::NoSuchName if !self.is_whole => Answer::NotKnownYet,
+            answer => answer,
         }
     }
 
-    /// The part of `name` before the domain; `None` if it is outside. Empty for the domain itself.
-    fn inside<'a>(&self, name: &'a str) -> Option<&'a str> {
-        let before = name.strip_suffix(self.domain.as_str())?;
-        if before.is_empty() { Some("") } else { before.strip_suffix('.') }
-    }
-
-    /// Whether a name is an inner node of the tree (RFC 8020): then it exists, though it has no records.
-    fn has_names_below(&self, name: &str) -> bool {
-        let suffix = format!(".{name}");
-        self.names.keys().any(|other| other.ends_with(&suffix))
-    }
-
-    fn records_of(&self, service: &Service) -> Vec<(String, Data)> {
-        let base = format!("{}.{}.svc.{}", service.name, service.namespace, self.domain);
-        let mut records = Vec::new();
-        match &service.kind {
-            ServiceKind::External(target) => {
-                let target = target.trim_end_matches('.').to_ascii_lowercase();
-                records.push((base, Data::Alias(target)));
+    fn inside(&self, inside: &str, name: &str, kind: Kind) -> Answer<'_> {
+        let (rest, last) = inside.rsplit_once('.').unwrap_or(("", inside));
+        match (rest, last, kind) {
+            ("", "", Kind::Authority) => Answer::Records(vec![Data::Authority]),
+            ("", "", Kind::NameServer) => {
+                Answer::Records(vec![Data::NameServer(format!("ns.dns.{}", self.domain))])
             }
-            ServiceKind::Cluster(addresses) => {
-                for address in addresses {
-                    records.push((base.clone(), Data::Address(*address)));
-                    records.push((reverse(*address), Data::Pointer(base.clone())));
-                }
-                add_servers(&mut records, &base, &base, &service.ports);
-            }
-            ServiceKind::Headless(backends) => {
-                for backend in backends {
-                    let label = backend.hostname.clone().unwrap_or_else(|| dashed(backend.address));
-                    let own = format!("{label}.{base}");
-                    records.push((base.clone(), Data::Address(backend.address)));
-                    records.push((own.clone(), Data::Address(backend.address)));
-                    records.push((reverse(backend.address), Data::Pointer(own.clone())));
-                    let ports =
-                        if backend.ports.is_empty() { &service.ports } else { &backend.ports };
-                    add_servers(&mut records, &base, &own, ports);
-                }
-            }
+            ("", "dns-version", Kind::Text) => Answer::Records(vec![Data::Text(SCHEMA_VERSION)]),
+            ("", "" | "dns-version" | "dns" | "pod" | "svc", _) => Answer::NoData,
+            ("ns", "dns", _) => addresses(&self.own, kind),
+            (_, "svc", _) => self.service(rest, name, kind),
+            (_, "pod", _) => pod(rest, kind),
+            _ => Answer::NoSuchName,
         }
-        records.into_iter().map(|(name, data)| (name.to_ascii_lowercase(), data)).collect()
     }
-}
 
-fn add_servers(records: &mut Vec<(String, Data)>, base: &str, target: &str, ports: &[Port]) {
-    for port in ports.iter().filter(|port| !port.name.is_empty()) {
-        let name = format!("_{}._{}.{base}", port.name, port.protocol);
-        records.push((name, Data::Server { port: port.port, target: target.to_ascii_lowercase() }));
-    }
-}
-
-fn select<'a>(records: impl Iterator<Item = &'a Data>, kind: Kind) -> Answer {
-    let mut found = Vec::new();
-    for data in records {
-        let fits = match data {
-            Data::Alias(target) if kind != Kind::Alias => return Answer::Alias(target.clone()),
-            Data::Alias(_) => true,
-            Data::Address(IpAddr::V4(_)) => kind == Kind::V4,
-            Data::Address(IpAddr::V6(_)) => kind == Kind::V6,
-            Data::Pointer(_) => kind == Kind::Pointer,
-            Data::Server { .. } => kind == Kind::Server,
-            Data::Text(_) => kind == Kind::Text,
+    /// `rest`: what stands before `.svc` in `name`.
+    fn service(&self, rest: &str, name: &str, kind: Kind) -> Answer<'_> {
+        let mut dots = rest.rmatch_indices('.').map(|(at, _)| at);
+        let (before, from) = match (dots.next(), dots.next()) {
+            (None, _) if self.namespaces.contains_key(rest) => return Answer::NoData,
+            (None, _) => return Answer::NoSuchName,
+            (Some(_), None) => ("", 0),
+            (Some(_), Some(at)) => (&rest[..at], at + 1),
         };
-        if fits {
-            found.push(data.clone());
+        match self.services.get(&rest[from..]) {
+            Some(entry) => entry.lookup(before, &name[from..], kind),
+            None => Answer::NoSuchName,
         }
     }
-    if found.is_empty() { Answer::NoData } else { Answer::Records(found) }
-}
 
-/// The address in `10-1-2-3.namespace.pod`: such names need no pod to exist.
-fn pod_address(inside: &str) -> Option<IpAddr> {
-    let mut parts = inside.split('.');
-    let (dashed, _, kind) = (parts.next()?, parts.next()?, parts.next()?);
-    if kind != "pod" || parts.next().is_some() {
-        return None;
+    fn pointer(&self, name: &str, kind: Kind) -> Answer<'_> {
+        /// Tenants say what is behind their services, so any number may name one address.
+        const NAMES_MAX: usize = 16;
+        let Some(address) = reverse::address(name) else { return Answer::Elsewhere };
+        let found = self.pointers.range((address, Box::default())..);
+        let found = found.take_while(|(it, _)| *it == address).take(NAMES_MAX);
+        let names: Vec<Data> =
+            found.map(|(_, name)| Data::Pointer(format!("{name}.svc.{}", self.domain))).collect();
+        let is_own = || self.ranges.iter().any(|range| reverse::contains(*range, address));
+        match names.is_empty() {
+            false if kind == Kind::Pointer => Answer::Records(names),
+            false => Answer::NoData,
+            true if is_own() => Answer::NoSuchName,
+            true => Answer::Elsewhere,
+        }
     }
-    let v4 = dashed.replace('-', ".").parse::<std::net::Ipv4Addr>().map(IpAddr::V4);
-    let v6 = || dashed.replace('-', ":").parse::<std::net::Ipv6Addr>().map(IpAddr::V6);
-    v4.or_else(|_| v6()).ok()
 }
 
-/// An address as one label.
-fn dashed(address: IpAddr) -> String {
-    address.to_string().replace(['.', ':'], "-")
+/// A name in lower case, without the trailing dot.
+pub(crate) fn plain(name: &str) -> String {
+    name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// The name of an address's PTR records (RFC 1035, 3.5; RFC 3596, 2.5).
-fn reverse(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => {
-            let [a, b, c, d] = address.octets();
-            format!("{d}.{c}.{b}.{a}.in-addr.arpa")
+/// The part of `name` before the domain; `None` if it is outside. Empty for the domain itself.
+fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    let before = name.strip_suffix(domain)?;
+    if before.is_empty() { Some("") } else { before.strip_suffix('.') }
+}
+
+/// `10-1-2-3.namespace`: such names need no pod to exist, so each namespace has some.
+fn pod(rest: &str, kind: Kind) -> Answer<'static> {
+    let Some((label, namespace)) = rest.split_once('.') else { return Answer::NoData };
+    match service::undashed(label) {
+        Some(address) if !namespace.contains('.') => owned([address].into_iter(), kind),
+        Some(_) | None => Answer::NoSuchName,
+    }
+}
+
+/// Each once, those of IPv4 first.
+fn sorted(mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}
+
+/// The answer of a name that has these [`sorted`] addresses and nothing else.
+fn addresses(all: &[IpAddr], kind: Kind) -> Answer<'_> {
+    match (kind, all.split_at(all.partition_point(IpAddr::is_ipv4))) {
+        (Kind::V4, (found @ [_, ..], _)) | (Kind::V6, (_, found @ [_, ..])) => {
+            Answer::Addresses(found.into())
         }
-        IpAddr::V6(address) => {
-            let nibbles =
-                address.octets().into_iter().rev().flat_map(|byte| [byte & 0x0f, byte >> 4]);
-            let labels: Vec<String> = nibbles.map(|nibble| format!("{nibble:x}")).collect();
-            format!("{}.ip6.arpa", labels.join("."))
-        }
+        _ => Answer::NoData,
+    }
+}
+
+/// The same for addresses that are kept nowhere.
+fn owned(all: impl Iterator<Item = IpAddr>, kind: Kind) -> Answer<'static> {
+    match addresses(&sorted(all.collect()), kind) {
+        Answer::Addresses(found) => Answer::Addresses(found.into_owned().into()),
+        _ => Answer::NoData,
     }
 }
 

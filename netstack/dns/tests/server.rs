@@ -1,7 +1,10 @@
 //! The server on real sockets, asked by a resolver like a pod's.
 
+#[path = "server/upstreams.rs"]
+mod upstreams;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -9,22 +12,24 @@ use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::RecordType;
 use hickory_resolver::{Resolver, TokioResolver};
-use podium_dns::{Server, Service, ServiceKind, SharedZone, Upstreams, Zone};
+use podium_dns::{Names, Server, Service, ServiceKind, Upstreams, Zone};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-fn zone(domain: &str, services: &[(&str, ServiceKind)]) -> SharedZone {
-    let mut zone = Zone::new(domain);
+fn zone(domain: &str, services: &[(&str, ServiceKind)]) -> Names {
+    let mut zone = Zone::new(domain, &[]);
     for (name, kind) in services {
         let service = Service {
             namespace: "default".to_owned(),
             name: (*name).to_owned(),
             kind: kind.clone(),
             ports: Vec::new(),
+            backends: Vec::new(),
         };
-        zone.replace(&service);
+        zone.replace(service);
     }
-    Arc::new(RwLock::new(zone))
+    zone.set_whole();
+    Names::new(zone, Arc::default())
 }
 
 fn cluster(last: u8) -> ServiceKind {
@@ -32,13 +37,13 @@ fn cluster(last: u8) -> ServiceKind {
 }
 
 /// Starts a server on a free port and returns its address.
-async fn start(zone: SharedZone, upstreams: Upstreams) -> SocketAddr {
+async fn start(names: Names) -> SocketAddr {
     // The same number must be free for UDP and TCP.
     for _ in 0..50 {
         let probe = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
         let address = probe.local_addr().expect("its address");
         drop(probe);
-        if let Ok(server) = Server::bind(&[address], Arc::clone(&zone), &upstreams).await {
+        if let Ok(server) = Server::bind(&[address], names.clone()).await {
             tokio::spawn(server.run());
             return address;
         }
@@ -70,7 +75,7 @@ async fn addresses(resolver: &TokioResolver, name: &str) -> Result<Vec<IpAddr>, 
 #[tokio::test]
 async fn services_are_answered_by_udp_and_tcp_and_changes_are_seen_at_once() {
     let zone = zone("cluster.local", &[("redis", cluster(7))]);
-    let server = start(Arc::clone(&zone), Upstreams::default()).await;
+    let server = start(zone.clone()).await;
     for tcp in [false, true] {
         let resolver = resolver(server, tcp);
         let name = "redis.default.svc.cluster.local.";
@@ -78,17 +83,18 @@ async fn services_are_answered_by_udp_and_tcp_and_changes_are_seen_at_once() {
         let gone = addresses(&resolver, "nobody.default.svc.cluster.local.").await;
         assert_eq!(gone, Err(ResponseCode::NXDomain));
     }
-    zone.write().expect("the zone").remove("default", "redis");
+    zone.zone().remove("default", "redis");
     let gone = addresses(&resolver(server, false), "redis.default.svc.cluster.local.").await;
     assert_eq!(gone, Err(ResponseCode::NXDomain));
 }
 
 #[tokio::test]
 async fn other_names_are_asked_of_the_upstream_and_followed_through_aliases() {
-    let upstream = start(zone("example.org", &[("www", cluster(9))]), Upstreams::default()).await;
+    let upstream = start(zone("example.org", &[("www", cluster(9))])).await;
     let external = ServiceKind::External("www.default.svc.example.org".to_owned());
-    let server =
-        start(zone("cluster.local", &[("out", external)]), Upstreams(vec![upstream])).await;
+    let names = zone("cluster.local", &[("out", external)]);
+    names.forward_to(&Upstreams { machine: vec![upstream], ..Upstreams::default() });
+    let server = start(names).await;
     let resolver = resolver(server, false);
     let found = Ok(vec![IpAddr::from([10, 96, 0, 9])]);
     assert_eq!(addresses(&resolver, "www.default.svc.example.org.").await, found);
@@ -99,7 +105,7 @@ async fn other_names_are_asked_of_the_upstream_and_followed_through_aliases() {
 
 #[tokio::test]
 async fn without_an_upstream_other_names_are_refused_at_once() {
-    let server = start(zone("cluster.local", &[]), Upstreams::default()).await;
+    let server = start(zone("cluster.local", &[])).await;
     assert_eq!(
         addresses(&resolver(server, false), "example.org.").await,
         Err(ResponseCode::Refused)
@@ -109,8 +115,7 @@ async fn without_an_upstream_other_names_are_refused_at_once() {
 #[tokio::test]
 async fn an_address_of_another_machine_is_an_error_that_names_it() {
     let elsewhere = SocketAddr::from(([192, 0, 2, 1], 53));
-    let error =
-        Server::bind(&[elsewhere], zone("cluster.local", &[]), &Upstreams::default()).await.err();
+    let error = Server::bind(&[elsewhere], zone("cluster.local", &[])).await.err();
     assert_eq!(error.expect("no server").to_string(), "serve names at 192.0.2.1:53");
 }
 
@@ -131,7 +136,7 @@ async fn ask(stream: &mut TcpStream, name: &str) -> Option<Vec<u8>> {
 
 #[tokio::test]
 async fn clients_that_hold_connections_keep_nobody_from_asking() {
-    let server = start(zone("cluster.local", &[("redis", cluster(7))]), Upstreams::default()).await;
+    let server = start(zone("cluster.local", &[("redis", cluster(7))])).await;
     let connect = async |from: [u8; 4]| {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(SocketAddr::from((from, 0))).expect("an address");

@@ -5,12 +5,14 @@ mod netboot;
 mod ranges;
 mod recorder;
 mod reporter;
+mod symptoms;
+mod telemetry;
 mod version;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -27,7 +29,6 @@ use podium_control::health::Timings;
 use podium_control::voters::Patience;
 use podium_dataplane::overlay::{OverlayConfig, OverlayMode};
 use podium_dataplane::{Dataplane, DataplaneConfig, Endpoint};
-use podium_dns::{SharedZone, Upstreams, Zone};
 use podium_images::Images;
 use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
@@ -49,6 +50,7 @@ use crate::machines::local::AUDIT_FOLDER;
 use crate::machines::orders;
 use crate::manifests;
 use crate::name;
+use crate::names;
 use crate::network::{Network, SharedDataplane};
 use crate::os::Os;
 use crate::overlay::{self, Following, Published};
@@ -78,7 +80,6 @@ const STATE: &str = "/var/lib/podium";
 const API_PORT: u16 = 6443;
 /// The public authorities and those of the config, if it has any.
 const AUTHORITIES: &str = "/run/podium/authorities.pem";
-const DOMAIN: &str = "cluster.local";
 /// What pods' links start from, less what the overlay adds; they follow the machine's link when it is looked at.
 const ETHERNET_MTU_BYTES: u32 = 1500;
 /// DHCP on an emulated machine takes a few seconds; a cable may be plugged in much later, and then the node goes on.
@@ -111,6 +112,10 @@ struct Parts {
     dataplane: SharedDataplane,
     ranges: Ranges,
     overlay: OverlayMode,
+    /// What the name server has seen: counts, and who is silent.
+    dns: Arc<podium_dns::Observed>,
+    /// Between the API and the shipper.
+    spans: Arc<podium_telemetry::spans::Spans>,
 }
 
 /// Runs the node until the machine ends, or the store does: without it nothing here does its work, and a new process may have a
@@ -207,6 +212,8 @@ async fn enter(
         dataplane: Arc::new(Mutex::new(open_dataplane(ranges, &overlay)?)),
         ranges,
         overlay,
+        dns: Arc::default(),
+        spans: Arc::default(),
     };
     tracing::info!(
         milliseconds = started.elapsed().as_millis(),
@@ -263,7 +270,7 @@ impl Parts {
         let agent = self.start_agent(images.clone(), Arc::clone(&progress)).await?;
         let os = self.start_os(images.clone(), registered.subscribe());
         let collection = ImageCollection {
-            images,
+            images: images.clone(),
             agent: agent.clone(),
             client: Arc::clone(&self.client),
             clock: Arc::clone(&self.clock),
@@ -271,13 +278,12 @@ impl Parts {
         };
         tokio::spawn(collection.run());
         let handle = Arc::clone(&self.state);
-        let zone: SharedZone = Arc::new(RwLock::new(Zone::new(DOMAIN)));
         let api = Endpoint { address: self.ranges.node, port: API_PORT };
         tokio::spawn(services::run(
             Arc::clone(&handle),
             Catalogue::new(ThisNode { api, name: self.name.clone(), addresses: Vec::new() }),
             self.machine.addresses.clone(),
-            (Arc::clone(&self.dataplane), Arc::clone(&zone)),
+            Arc::clone(&self.dataplane),
             Arc::clone(&progress),
         ));
         tokio::spawn(services::ranges::run(
@@ -298,14 +304,16 @@ impl Parts {
             addresses: self.machine.addresses.clone(),
             works,
         }));
-        tokio::spawn(serve_names(self.ranges.dns, zone, self.machine.nameservers.clone()));
+        let nameservers = self.machine.nameservers.clone();
+        let place = (self.ranges.dns, self.ranges.cluster_pods);
+        names::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
         // Nobody else sets it.
         let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay)?);
         let _ = self.checkup.directory.set(self.directory.clone());
         self.start_netboot();
         let board = self.start_heart(&registered, progress);
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
-        let (copies, machine) = self.start_recorder(Arc::clone(&os), agent.clone());
+        let (copies, machine) = self.start_recorder(Arc::clone(&os), agent.clone(), images);
         let sessions = Sessions {
             directory: self.directory.clone(),
             voters: self.cluster.voters.clone(),
@@ -380,7 +388,8 @@ impl Parts {
             }),
         };
         let aggregator = Arc::clone(&voter.aggregator);
-        let here = Arc::new(Here { servers: self.servers(), board, machines, aggregator });
+        let metrics = Arc::clone(&voter.metrics);
+        let here = Arc::new(Here { servers: self.servers(), board, machines, aggregator, metrics });
         tokio::spawn(podium_lead::run(leading, here));
         tokio::spawn(manifests::run(manifests::Maker {
             manifests: self.config.cluster.manifests.clone(),
@@ -536,6 +545,7 @@ impl Parts {
         Registration {
             client: Arc::clone(&self.client),
             clock: Arc::clone(&self.clock),
+            findings: self.start_symptoms(agent.clone()),
             agent,
             name: self.name.clone(),
             pod_cidr: self.ranges.node_pods.to_string(),
@@ -581,6 +591,7 @@ impl Parts {
         }));
         server.ask_machines_by(self.machines(machine));
         server.audit_into(AUDIT_FOLDER.into());
+        server.observe_by(voter.metrics.clone(), Arc::clone(&self.spans));
         voter.aggregate(&server);
         server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
@@ -634,36 +645,4 @@ fn derived<T: PartialEq + Send + Sync + 'static>(
         }
     });
     receiver
-}
-
-/// Serves names at the cluster's DNS address, and again whenever the machine's own name servers change.
-async fn serve_names(
-    address: Ipv4Addr,
-    zone: SharedZone,
-    mut nameservers: watch::Receiver<Vec<IpAddr>>,
-) {
-    const RETRY: Duration = Duration::from_secs(1);
-    loop {
-        let upstreams = nameservers
-            .borrow_and_update()
-            .iter()
-            .map(|server| SocketAddr::new(*server, 53))
-            .collect();
-        let addresses = [SocketAddr::from((address, 53))];
-        let served = async {
-            podium_dns::Server::bind(&addresses, Arc::clone(&zone), &Upstreams(upstreams))
-                .await?
-                .run()
-                .await
-        };
-        tokio::select! {
-            ended = served => {
-                if let Err(error) = ended {
-                    tracing::error!("{:#}", anyhow::Error::from(error));
-                }
-                tokio::time::sleep(RETRY).await;
-            }
-            Ok(()) = nameservers.changed() => {}
-        }
-    }
 }

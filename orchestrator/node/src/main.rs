@@ -14,7 +14,9 @@
 //!    └─ watch ─► follow ─┬─► services: the data path and the cluster's names
 //!                        ├─► overlay: the way to other nodes' pods
 //!                        └─► workload: this node's pods ─► agent ─► shims
+//!  symptoms ── what is wrong with this machine, as conditions of its Node: clock, disk, MTU, drivers…
 //!  last_words ── what this machine says, to two others ── machines: all of it, for the API
+//!  metrics ── pages for Prometheus; export ── logs and spans, to who wants them
 //!  netboot ── the image for blank machines, and the cluster's secrets for those that are approved
 //! ```
 //!
@@ -31,6 +33,7 @@ mod credential;
 mod directory;
 mod enroller;
 mod enrolment;
+mod export;
 mod files;
 mod follow;
 mod form;
@@ -47,7 +50,9 @@ mod lending;
 mod machines;
 mod maintenance;
 mod manifests;
+mod metrics;
 mod name;
+mod names;
 mod netboot;
 mod network;
 mod os;
@@ -63,6 +68,7 @@ mod sessions;
 mod signer;
 mod sinks;
 mod streams;
+mod symptoms;
 mod tokens;
 mod voters;
 mod web;

@@ -1,7 +1,7 @@
-//! Services and their endpoints, as the kernel and the name server of this node see them.
+//! Services and their endpoints, as the kernel of this node sees them. Their names are [`crate::names`].
 //!
-//! Two views of one watch. [`Catalogue`] is pure: objects in, a [`ServiceTable`] and the names that changed out. The loop
-//! around it programs the kernel and the zone, and says up to which revision it has. From which ranges the addresses are comes by
+//! [`Catalogue`] is pure: objects in, a [`ServiceTable`] out. The loop
+//! around it programs the kernel, and says up to which revision it has. From which ranges the addresses are comes by
 //! itself ([`ranges`]): it matters to those only who ask an address that no service has. Pods' [`host_ports`] go into the same table.
 
 mod host_ports;
@@ -14,7 +14,6 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceTable};
-use podium_dns::{Backend, Port, Service as Name, ServiceKind, SharedZone};
 use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Service, ServicePort};
@@ -119,13 +118,13 @@ impl Catalogue {
         touched
     }
 
-    /// Computes a service's rows of the table anew, and returns its names; `None`: it has none.
-    fn refresh(&mut self, id: &Id) -> Option<Name> {
+    /// Computes a service's rows of the table anew.
+    fn refresh(&mut self, id: &Id) {
         for address in self.programmed.remove(id).unwrap_or_default() {
             self.table.remove(&address);
         }
-        let service = self.services.get(id)?;
-        let spec = service.spec.as_ref()?;
+        let Some(service) = self.services.get(id) else { return };
+        let Some(spec) = &service.spec else { return };
         let none = BTreeMap::new();
         let slices = self.slices.get(id).unwrap_or(&none);
         let addresses = cluster_addresses(service);
@@ -157,10 +156,7 @@ impl Catalogue {
                 rows.insert(row);
             }
         }
-        let kind = kind_of(service, &addresses, slices)?;
-        let ports = spec.ports.iter().flatten().filter_map(name_port).collect();
         self.programmed.insert(id.clone(), rows);
-        Some(Name { namespace: id.0.clone(), name: id.1.clone(), kind, ports })
     }
 }
 
@@ -183,19 +179,6 @@ fn protocol_of(name: Option<&str>) -> Option<Protocol> {
 fn row(address: Ipv4Addr, port: &ServicePort) -> Option<ServiceAddress> {
     let protocol = protocol_of(port.protocol.as_deref())?;
     Some(ServiceAddress { address, protocol, port: u16::try_from(port.port).ok()? })
-}
-
-fn name_port(port: &ServicePort) -> Option<Port> {
-    let protocol = match protocol_of(port.protocol.as_deref())? {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    };
-    Some(Port {
-        name: port.name.clone().unwrap_or_default(),
-        protocol,
-        port: u16::try_from(port.port).ok()?,
-    })
 }
 
 /// The endpoints behind a port, or those `only` on one node. Without any that is ready these are the ones that are ending but
@@ -244,48 +227,6 @@ fn serves(endpoint: &SliceEndpoint) -> bool {
         .is_some_and(|it| it.serving == Some(true) && it.terminating == Some(true))
 }
 
-fn kind_of(
-    service: &Service,
-    addresses: &[Ipv4Addr],
-    slices: &BTreeMap<String, EndpointSlice>,
-) -> Option<ServiceKind> {
-    let spec = service.spec.as_ref()?;
-    if spec.type_.as_deref() == Some("ExternalName") {
-        return spec.external_name.clone().map(ServiceKind::External);
-    }
-    if !addresses.is_empty() {
-        return Some(ServiceKind::Cluster(addresses.iter().copied().map(IpAddr::V4).collect()));
-    }
-    let ready = slices
-        .values()
-        .flat_map(|slice| slice.endpoints.iter().flatten().map(move |it| (slice, it)));
-    let backends =
-        ready.filter(|(_, endpoint)| is_ready(endpoint)).flat_map(|(slice, endpoint)| {
-            let ports: Vec<Port> = slice.ports.iter().flatten().filter_map(slice_port).collect();
-            endpoint.addresses.iter().filter_map(move |address| {
-                Some(Backend {
-                    address: address.parse().ok()?,
-                    hostname: endpoint.hostname.clone(),
-                    ports: ports.clone(),
-                })
-            })
-        });
-    Some(ServiceKind::Headless(backends.collect()))
-}
-
-fn slice_port(port: &podium_types::k8s::api::discovery::v1::EndpointPort) -> Option<Port> {
-    let protocol = match protocol_of(port.protocol.as_deref())? {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    };
-    Some(Port {
-        name: port.name.clone().unwrap_or_default(),
-        protocol,
-        port: u16::try_from(port.port?).ok()?,
-    })
-}
-
 /// The revision from which on the store here is not older than what an earlier node programmed, and told the voters: a worker's
 /// mirror is empty until a voter has told it the whole, and a replica may be behind. Where nobody leads it is taken as it is.
 async fn catch_up(store: &dyn StoreHandle) -> Revision {
@@ -298,12 +239,12 @@ async fn catch_up(store: &dyn StoreHandle) -> Revision {
     store.local().revision().max(Revision::ZERO.next())
 }
 
-/// Keeps kernel and names as the store says, and tells how far it is; never returns.
+/// Keeps the kernel as the store says, and tells how far it is; never returns.
 pub(crate) async fn run(
     store: Arc<dyn StoreHandle>,
     mut catalogue: Catalogue,
     mut addresses: watch::Receiver<Vec<IpAddr>>,
-    (dataplane, zone): (SharedDataplane, SharedZone),
+    dataplane: SharedDataplane,
     progress: Arc<Progress>,
 ) -> ! {
     catalogue.here.set_addresses(&addresses.borrow_and_update());
@@ -347,12 +288,7 @@ pub(crate) async fn run(
         };
         let touched: BTreeSet<Id> = touched.into_iter().collect();
         for id in &touched {
-            let names = catalogue.refresh(id);
-            let mut zone = zone.write().unwrap_or_else(PoisonError::into_inner);
-            match names {
-                Some(service) => zone.replace(&service),
-                None => zone.remove(&id.0, &id.1),
-            }
+            catalogue.refresh(id);
         }
         due |= !touched.is_empty();
         // What has come of both kinds is in the table.
@@ -423,12 +359,12 @@ mod tests {
         json!({"addresses": [address], "conditions": {"ready": ready, "serving": serving, "terminating": terminating}})
     }
 
-    fn catalogue(cluster_ip: &str, endpoints: Value) -> (Catalogue, Option<Name>) {
+    fn catalogue(cluster_ip: &str, endpoints: Value) -> Catalogue {
         let mut catalogue = Catalogue::new(here());
         catalogue.service(id("redis"), parse(service(cluster_ip)));
         assert_eq!(catalogue.slice(id("redis-1"), parse(slice(endpoints))), [id("redis")]);
-        let name = catalogue.refresh(&id("redis"));
-        (catalogue, name)
+        catalogue.refresh(&id("redis"));
+        catalogue
     }
 
     fn addresses(catalogue: &Catalogue) -> Vec<Ipv4Addr> {
@@ -463,18 +399,16 @@ mod tests {
             endpoint("10.244.0.2", true, true, false),
             endpoint("10.244.0.3", false, false, false)
         ]);
-        let (catalogue, name) = catalogue("10.96.0.7", endpoints);
+        let catalogue = catalogue("10.96.0.7", endpoints);
         assert_eq!(addresses(&catalogue), [Ipv4Addr::new(10, 244, 0, 2)]);
-        let kind = name.expect("names").kind;
-        assert_eq!(kind, ServiceKind::Cluster(vec![IpAddr::from([10, 96, 0, 7])]));
     }
 
     #[test]
     fn endpoints_that_end_serve_only_while_there_is_no_other() {
         let ending = endpoint("10.244.0.2", false, true, true);
-        let (alone, _) = catalogue("10.96.0.7", json!([ending]));
+        let alone = catalogue("10.96.0.7", json!([ending]));
         assert_eq!(addresses(&alone), [Ipv4Addr::new(10, 244, 0, 2)]);
-        let (with_other, _) =
+        let with_other =
             catalogue("10.96.0.7", json!([ending, endpoint("10.244.0.3", true, true, false)]));
         assert_eq!(addresses(&with_other), [Ipv4Addr::new(10, 244, 0, 3)]);
     }
@@ -509,13 +443,9 @@ mod tests {
     }
 
     #[test]
-    fn a_headless_service_has_names_but_no_rows() {
-        let (catalogue, name) =
-            catalogue("None", json!([endpoint("10.244.0.2", true, true, false)]));
+    fn a_headless_service_has_no_rows() {
+        let catalogue = catalogue("None", json!([endpoint("10.244.0.2", true, true, false)]));
         assert!(catalogue.table().is_empty());
-        assert!(
-            matches!(name.expect("names").kind, ServiceKind::Headless(backends) if backends.len() == 1)
-        );
     }
 
     #[test]
@@ -528,13 +458,13 @@ mod tests {
 
     #[test]
     fn what_is_gone_leaves_nothing_behind() {
-        let (mut catalogue, _) =
+        let mut catalogue =
             catalogue("10.96.0.7", json!([endpoint("10.244.0.2", true, true, false)]));
         assert_eq!(catalogue.slice(id("redis-1"), None), [id("redis")]);
         catalogue.refresh(&id("redis"));
         assert!(addresses(&catalogue).is_empty());
         catalogue.service(id("redis"), None);
-        assert_eq!(catalogue.refresh(&id("redis")), None);
+        catalogue.refresh(&id("redis"));
         assert!(catalogue.table().is_empty() && catalogue.programmed.is_empty());
     }
 }

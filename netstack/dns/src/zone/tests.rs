@@ -1,69 +1,122 @@
-use super::*;
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
+
+use super::*;
+
+const REDIS: &str = "redis.default.svc.cluster.local";
+const DB: &str = "db.default.svc.cluster.local";
+const SRV: Kind = Kind::Servers(100);
 
 fn v4(last: u8) -> IpAddr {
     IpAddr::from([10, 96, 0, last])
 }
 
-fn port(name: &str) -> Port {
-    Port { name: name.to_owned(), protocol: "tcp", port: 6379 }
+fn v6(last: u16) -> IpAddr {
+    IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, last])
+}
+
+fn port(name: &str, port: u16) -> Port {
+    Port { name: name.to_owned(), protocol: "tcp", port }
 }
 
 fn redis() -> Service {
     Service {
         namespace: "default".to_owned(),
-        name: "redis-master".to_owned(),
+        name: "redis".to_owned(),
         kind: ServiceKind::Cluster(vec![v4(7)]),
-        ports: vec![port("redis")],
+        ports: vec![port("redis", 6379)],
+        backends: Vec::new(),
     }
 }
 
 fn headless(backends: Vec<Backend>) -> Service {
-    Service { kind: ServiceKind::Headless(backends), name: "db".to_owned(), ..redis() }
+    Service { kind: ServiceKind::Headless, name: "db".to_owned(), backends, ..redis() }
 }
 
-fn backend(last: u8, hostname: Option<&str>) -> Backend {
-    Backend { address: v4(last), hostname: hostname.map(str::to_owned), ports: Vec::new() }
+fn backend(address: IpAddr, hostname: Option<&str>) -> Backend {
+    Backend { address, hostname: hostname.map(str::to_owned), ports: [port("redis", 7000)].into() }
 }
 
 fn zone(services: &[Service]) -> Zone {
-    let mut zone = Zone::new("cluster.local");
-    services.iter().for_each(|service| zone.replace(service));
+    let mut zone = Zone::new("cluster.local", &[v4(10)]);
+    services.iter().for_each(|service| zone.replace(service.clone()));
+    zone.set_whole();
     zone
+}
+
+fn found(addresses: &[IpAddr]) -> Answer<'static> {
+    Answer::Addresses(addresses.to_vec().into())
+}
+
+fn called(name: &str) -> Answer<'static> {
+    Answer::Records(vec![Data::Pointer(name.to_owned())])
+}
+
+fn server(port: u16, target: &str, addresses: &[IpAddr]) -> Data {
+    Data::Server { port, target: target.to_owned(), addresses: addresses.to_vec() }
 }
 
 #[test]
 fn a_service_has_its_address_port_and_way_back() {
     let zone = zone(&[redis()]);
-    let name = "redis-master.default.svc.cluster.local";
-    assert_eq!(zone.lookup(name, Kind::V4), Answer::Records(vec![Data::Address(v4(7))]));
-    assert_eq!(
-        zone.lookup("Redis-Master.DEFAULT.svc.cluster.local.", Kind::V4),
-        Answer::Records(vec![Data::Address(v4(7))])
-    );
-    assert_eq!(zone.lookup(name, Kind::V6), Answer::NoData);
-    let server = Data::Server { port: 6379, target: name.to_owned() };
-    assert_eq!(
-        zone.lookup("_redis._tcp.redis-master.default.svc.cluster.local", Kind::Server),
-        Answer::Records(vec![server])
-    );
-    assert_eq!(
-        zone.lookup("7.0.96.10.in-addr.arpa", Kind::Pointer),
-        Answer::Records(vec![Data::Pointer(name.to_owned())])
-    );
+    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(REDIS, Kind::V6), Answer::NoData);
+    let servers = Answer::Records(vec![server(6379, REDIS, &[v4(7)])]);
+    assert_eq!(zone.lookup(&format!("_redis._tcp.{REDIS}"), SRV), servers);
+    assert_eq!(zone.lookup(REDIS, SRV), servers);
+    assert_eq!(zone.lookup("7.0.96.10.in-addr.arpa", Kind::Pointer), called(REDIS));
+}
+
+#[test]
+fn addresses_of_both_families_have_their_records() {
+    let both = Service { kind: ServiceKind::Cluster(vec![v6(0x1a), v4(7)]), ..redis() };
+    let pods = vec![backend(v6(0), None), backend(v6(1), Some("a")), backend(v4(1), Some("a"))];
+    let zone = zone(&[both, headless(pods)]);
+    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(REDIS, Kind::V6), found(&[v6(0x1a)]));
+    let back = format!("a.1.{}0.0.d.f.ip6.arpa", "0.".repeat(26));
+    assert_eq!(zone.lookup(&back, Kind::Pointer), called(REDIS));
+    assert_eq!(zone.lookup(&format!("fd00--0.{DB}"), Kind::V6), found(&[v6(0)]));
+    assert_eq!(zone.lookup("fd00--9.a.pod.cluster.local", Kind::V6), found(&[v6(9)]));
+    let servers = vec![
+        server(7000, &format!("fd00--0.{DB}"), &[v6(0)]),
+        server(7000, &format!("a.{DB}"), &[v4(1), v6(1)]),
+    ];
+    assert_eq!(zone.lookup(&format!("_redis._tcp.{DB}"), SRV), Answer::Records(servers));
 }
 
 #[test]
 fn names_that_are_not_there_differ_from_names_without_records_and_from_other_domains() {
-    let zone = zone(&[redis()]);
-    assert_eq!(zone.lookup("nobody.default.svc.cluster.local", Kind::V4), Answer::NoSuchName);
-    for inner in [
-        "default.svc.cluster.local",
-        "svc.cluster.local",
-        "cluster.local",
-        "_tcp.redis-master.default.svc.cluster.local",
+    let zone = zone(&[redis(), headless(Vec::new())]);
+    let ask = |name: &str| zone.lookup(&format!("{name}cluster.local"), Kind::V4);
+    for absent in [
+        "nobody.default.svc.",
+        "db.default.svc.",
+        "other.svc.",
+        "redis.",
+        "redis.default.",
+        "x.redis.default.svc.",
+        "_udp.redis.default.svc.",
+        "_web._tcp.redis.default.svc.",
+        "x._redis._tcp.redis.default.svc.",
+        "x.dns-version.",
+        "redis.default.svc.cluster.local.default.svc.",
     ] {
-        assert_eq!(zone.lookup(inner, Kind::V4), Answer::NoData, "{inner}");
+        assert_eq!(ask(absent), Answer::NoSuchName, "{absent}");
+    }
+    for inner in [
+        "",
+        "svc.",
+        "default.svc.",
+        "_tcp.redis.default.svc.",
+        "_redis._tcp.redis.default.svc.",
+        "pod.",
+        "default.pod.",
+        "dns.",
+        "dns-version.",
+    ] {
+        assert_eq!(ask(inner), Answer::NoData, "{inner}");
     }
     for other in ["example.org", "notcluster.local", "1.0.0.127.in-addr.arpa", ""] {
         assert_eq!(zone.lookup(other, Kind::V4), Answer::Elsewhere, "{other}");
@@ -72,93 +125,110 @@ fn names_that_are_not_there_differ_from_names_without_records_and_from_other_dom
 
 #[test]
 fn a_headless_service_is_its_pods() {
-    let zone = zone(&[headless(vec![backend(1, Some("db-0")), backend(2, None)])]);
-    let both = Answer::Records(vec![Data::Address(v4(1)), Data::Address(v4(2))]);
-    assert_eq!(zone.lookup("db.default.svc.cluster.local", Kind::V4), both);
-    assert_eq!(
-        zone.lookup("db-0.db.default.svc.cluster.local", Kind::V4),
-        Answer::Records(vec![Data::Address(v4(1))])
-    );
-    assert_eq!(
-        zone.lookup("10-96-0-2.db.default.svc.cluster.local", Kind::V4),
-        Answer::Records(vec![Data::Address(v4(2))])
-    );
-    let pointer = Data::Pointer("db-0.db.default.svc.cluster.local".to_owned());
-    assert_eq!(
-        zone.lookup("1.0.96.10.in-addr.arpa", Kind::Pointer),
-        Answer::Records(vec![pointer])
-    );
+    let zone = zone(&[headless(vec![backend(v4(1), Some("db-0")), backend(v4(2), None)])]);
+    let (named, unnamed) = (format!("db-0.{DB}"), format!("10-96-0-2.{DB}"));
+    assert_eq!(zone.lookup(DB, Kind::V4), found(&[v4(1), v4(2)]));
+    assert_eq!(zone.lookup(&named, Kind::V4), found(&[v4(1)]));
+    assert_eq!(zone.lookup(&unnamed, Kind::V4), found(&[v4(2)]));
+    assert_eq!(zone.lookup(&format!("10-96-0-3.{DB}"), Kind::V4), Answer::NoSuchName);
+    assert_eq!(zone.lookup("1.0.96.10.in-addr.arpa", Kind::Pointer), called(&named));
+    assert_eq!(zone.lookup("2.0.96.10.in-addr.arpa", Kind::Pointer), called(&unnamed));
+    let servers = vec![server(7000, &unnamed, &[v4(2)]), server(7000, &named, &[v4(1)])];
+    let name = format!("_redis._tcp.{DB}");
+    assert_eq!(zone.lookup(&name, Kind::Servers(1)), Answer::Records(servers[..1].to_vec()));
+    assert_eq!(zone.lookup(&name, SRV), Answer::Records(servers));
+}
+
+#[test]
+fn pods_have_names_under_a_service_with_an_address_too() {
+    let zone = zone(&[Service { backends: vec![backend(v4(1), Some("r-0"))], ..redis() }]);
+    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(&format!("r-0.{REDIS}"), Kind::V4), found(&[v4(1)]));
 }
 
 #[test]
 fn an_external_service_is_an_alias_whatever_is_asked() {
     let zone =
         zone(&[Service { kind: ServiceKind::External("Example.org.".to_owned()), ..redis() }]);
-    for kind in [Kind::V4, Kind::V6] {
-        assert_eq!(
-            zone.lookup("redis-master.default.svc.cluster.local", kind),
-            Answer::Alias("example.org".to_owned())
-        );
+    for kind in [Kind::V4, Kind::V6, SRV] {
+        assert_eq!(zone.lookup(REDIS, kind), Answer::Alias("example.org"));
     }
 }
 
 #[test]
 fn pods_have_names_made_of_their_addresses() {
     let zone = zone(&[]);
-    let name = "10-244-0-9.default.pod.cluster.local";
-    assert_eq!(
-        zone.lookup(name, Kind::V4),
-        Answer::Records(vec![Data::Address(IpAddr::from([10, 244, 0, 9]))])
-    );
-    assert_eq!(zone.lookup("x.default.pod.cluster.local", Kind::V4), Answer::NoSuchName);
+    assert_eq!(zone.lookup("10-96-0-9.default.pod.cluster.local", Kind::V4), found(&[v4(9)]));
+    for wrong in ["x.default", "10-96-0.default", "10-96-0-9.a.default"] {
+        let name = format!("{wrong}.pod.cluster.local");
+        assert_eq!(zone.lookup(&name, Kind::V4), Answer::NoSuchName, "{wrong}");
+    }
 }
 
 #[test]
-fn the_zone_says_which_schema_it_follows() {
-    let answer = zone(&[]).lookup("dns-version.cluster.local", Kind::Text);
-    assert_eq!(answer, Answer::Records(vec![Data::Text("1.1.0".to_owned())]));
+fn nobody_else_is_asked_what_an_address_of_the_cluster_is_called() {
+    let mut zone = zone(&[]);
+    zone.set_ranges(vec![(v4(0), 24)]);
+    assert_eq!(zone.lookup("255.0.96.10.in-addr.arpa", Kind::Pointer), Answer::NoSuchName);
+    assert_eq!(zone.lookup("0.1.96.10.in-addr.arpa", Kind::Pointer), Answer::Elsewhere);
+}
+
+#[test]
+fn the_zone_says_which_schema_it_follows_and_who_serves_it() {
+    let zone = zone(&[]);
+    let version = Answer::Records(vec![Data::Text("1.1.0")]);
+    assert_eq!(zone.lookup("dns-version.cluster.local", Kind::Text), version);
+    let server = Answer::Records(vec![Data::NameServer("ns.dns.cluster.local".to_owned())]);
+    assert_eq!(zone.lookup("cluster.local", Kind::NameServer), server);
+    assert_eq!(zone.lookup("ns.dns.cluster.local", Kind::V4), found(&[v4(10)]));
+}
+
+#[test]
+fn a_zone_that_has_not_heard_everything_denies_nothing() {
+    let mut zone = Zone::new("cluster.local", &[]);
+    zone.replace(redis());
+    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(DB, Kind::V4), Answer::NotKnownYet);
 }
 
 fn services() -> impl Strategy<Value = Service> {
-    let backends = prop::collection::vec((0u8..5, prop::option::of("[a-c]")), 0..4);
+    let backend = (0u8..5, prop::option::of("[a-c]"))
+        .prop_map(|(last, hostname)| backend(v4(last), hostname.as_deref()));
     let kind = prop_oneof![
         prop::collection::vec((0u8..5).prop_map(v4), 0..3).prop_map(ServiceKind::Cluster),
-        backends.prop_map(|all| {
-            let backends =
-                all.into_iter().map(|(last, hostname)| backend(last, hostname.as_deref()));
-            ServiceKind::Headless(backends.collect())
-        }),
+        Just(ServiceKind::Headless),
         "[a-c]\\.org".prop_map(ServiceKind::External),
     ];
-    ("[a-b]", "[a-c]", kind).prop_map(|(namespace, name, kind)| Service {
-        namespace,
-        name,
-        kind,
-        ports: vec![port("p")],
-    })
+    ("[a-b]", "[a-c]", kind, prop::collection::vec(backend, 0..4)).prop_map(
+        |(namespace, name, kind, backends)| Service { namespace, name, kind, backends, ..redis() },
+    )
 }
 
 proptest! {
     #[test]
     fn only_the_last_state_of_each_service_counts(history in prop::collection::vec((services(), any::<bool>()), 0..12)) {
-        let mut zone = Zone::new("cluster.local");
-        let mut last = BTreeMap::new();
-        for (service, keep) in &history {
-            zone.replace(service);
-            last.insert((service.namespace.clone(), service.name.clone()), service.clone());
+        let (mut lived, mut last) = (zone(&[]), BTreeMap::new());
+        for (service, keep) in history {
+            let id = (service.namespace.clone(), service.name.clone());
+            lived.replace(service.clone());
+            last.insert(id.clone(), service);
             if !keep {
-                zone.remove(&service.namespace, &service.name);
-                last.remove(&(service.namespace.clone(), service.name.clone()));
+                lived.remove(&id.0, &id.1);
+                last.remove(&id);
             }
         }
-        let mut fresh = Zone::new("cluster.local");
-        last.values().for_each(|service| fresh.replace(service));
-        prop_assert_eq!(zone.names, fresh.names);
-        prop_assert_eq!(zone.owned, fresh.owned);
+        prop_assert_eq!(lived, zone(&last.into_values().collect::<Vec<_>>()));
     }
 
     #[test]
-    fn no_name_makes_it_panic(name in ".{0,40}") {
-        let _ = zone(&[redis()]).lookup(&name, Kind::V4);
+    fn nothing_is_below_a_name_that_is_not_there(
+        all in prop::collection::vec(services(), 0..6),
+        name in r"(_redis\.)?((_tcp|[a-c]|10-96-0-[0-4])\.)?([a-c]\.)?([ab]\.)?(svc|pod)\.cluster\.local",
+    ) {
+        let zone = zone(&all);
+        let above = name.split_once('.').map_or("", |(_, above)| above);
+        if zone.lookup(above, Kind::V4) == Answer::NoSuchName {
+            prop_assert_eq!(zone.lookup(&name, Kind::V4), Answer::NoSuchName);
+        }
     }
 }

@@ -1,0 +1,179 @@
+//! What upstreams have said, for as long as it may be said again: pure.
+//!
+//! Answers are kept as they came, so their size is known, and each only for its own question: none can say anything of another name.
+//! There are two generations. When the young one is full it becomes the old one, and what nobody has asked for since is gone.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hickory_resolver::proto::op::{Message, ResponseCode};
+use hickory_resolver::proto::rr::RData;
+
+use super::Key;
+use crate::wire::Reply;
+
+/// Of each generation: some 1,300 usual answers.
+const GENERATION_BYTES: usize = 512 * 1024;
+/// What an entry takes beside its answer and its name, with the map's spare room.
+const ENTRY_BYTES: usize = 256;
+/// A few of the largest would push all others out.
+const ANSWER_BYTES_MAX: usize = 8192;
+/// Whatever an answer says: a mistake at an upstream is over this long after it was mended.
+const LIFE_MAX_SECONDS: u32 = 30;
+/// The least that RFC 9520 asks for: who asks again at once does not load a server that fails.
+const FAILURE_SECONDS: u32 = 1;
+
+/// An upstream's message; by default, that there was none.
+#[derive(Clone, Debug)]
+pub(crate) struct Said {
+    message: Option<Arc<[u8]>>,
+    code: ResponseCode,
+    life_seconds: u32,
+}
+
+impl Default for Said {
+    fn default() -> Self {
+        Self { message: None, code: ResponseCode::ServFail, life_seconds: FAILURE_SECONDS }
+    }
+}
+
+impl Said {
+    /// `message` is what `bytes` say.
+    pub(super) fn new(bytes: &[u8], message: &Message) -> Self {
+        let code = match message.metadata.response_code {
+            code @ (ResponseCode::NoError | ResponseCode::NXDomain) => code,
+            code @ ResponseCode::Refused => return Self { code, ..Self::default() },
+            _ => return Self::default(),
+        };
+        // That something is not there holds as long as the zone says, and not at all if it does not (RFC 2308, 5).
+        let absence = message.authorities.iter().find_map(|record| match &record.data {
+            RData::SOA(authority) => Some(authority.minimum),
+            _ => None,
+        });
+        let is_there = code == ResponseCode::NoError && !message.answers.is_empty();
+        let most = absence.unwrap_or(if is_there { LIFE_MAX_SECONDS } else { 0 });
+        let lives = message.all_sections().map(|record| record.ttl);
+        let life_seconds = lives.fold(most.min(LIFE_MAX_SECONDS), u32::min);
+        Self { message: Some(bytes.into()), code, life_seconds }
+    }
+
+    /// Whether it says something of the name, so that nobody else need be asked.
+    pub(super) fn is_answer(&self) -> bool {
+        self.message.is_some()
+    }
+
+    /// What it says so long after it came.
+    pub(super) fn reply(&self, age: Duration) -> Reply {
+        let message = self.message.as_deref().and_then(|bytes| Message::from_vec(bytes).ok());
+        let Some(Message { metadata, mut answers, mut authorities, mut additionals, .. }) = message
+        else {
+            return Reply::of(self.code);
+        };
+        for record in answers.iter_mut().chain(&mut authorities).chain(&mut additionals) {
+            record.ttl = record.ttl.saturating_sub(age.as_secs() as u32);
+        }
+        let is_authentic = metadata.authentic_data;
+        Reply { is_authentic, answers, authorities, additionals, ..Reply::of(self.code) }
+    }
+
+    fn bytes(&self) -> usize {
+        self.message.as_ref().map_or(0, |message| message.len())
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Cache {
+    young: HashMap<Key, (Said, Instant)>,
+    young_bytes: usize,
+    old: HashMap<Key, (Said, Instant)>,
+}
+
+impl Cache {
+    /// What was said, and how long ago.
+    pub(super) fn get(&mut self, key: &Key, now: Instant) -> Option<(Said, Duration)> {
+        if let Some((key, (said, came))) = self.old.remove_entry(key) {
+            self.put(key, said, came);
+        }
+        let (said, came) = self.young.get(key)?;
+        let age = now.saturating_duration_since(*came);
+        (age.as_secs() < u64::from(said.life_seconds)).then(|| (said.clone(), age))
+    }
+
+    pub(super) fn put(&mut self, key: Key, said: Said, came: Instant) {
+        if said.life_seconds == 0 || said.bytes() > ANSWER_BYTES_MAX {
+            return;
+        }
+        let name_bytes = key.name.len();
+        let weight = |said: &Said| ENTRY_BYTES + name_bytes + said.bytes();
+        self.old.remove(&key);
+        self.young_bytes -= self.young.remove(&key).map_or(0, |(before, _)| weight(&before));
+        if self.young_bytes + weight(&said) > GENERATION_BYTES {
+            self.old = std::mem::take(&mut self.young);
+            self.young_bytes = 0;
+        }
+        self.young_bytes += weight(&said);
+        self.young.insert(key, (said, came));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_resolver::proto::op::OpCode;
+    use hickory_resolver::proto::rr::rdata::{A, SOA};
+    use hickory_resolver::proto::rr::{Name, Record, RecordType};
+
+    use super::*;
+    use crate::wire;
+
+    fn key(number: usize) -> Key {
+        let name = wire::name(&format!("n{number}.example.org")).expect("a name");
+        Key { name, kind: RecordType::A, signatures: (false, false) }
+    }
+
+    fn said(code: ResponseCode, address_ttl: Option<u32>, absence: Option<u32>) -> Said {
+        let mut message = Message::error_msg(1, OpCode::Query, code);
+        let record = |ttl, data| Record::from_rdata(Name::root(), ttl, data);
+        let authority = |least| RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, least));
+        message.answers.extend(address_ttl.map(|ttl| record(ttl, RData::A(A::new(192, 0, 2, 1)))));
+        message.authorities.extend(absence.map(|least| record(3600, authority(least))));
+        Said::new(&message.to_vec().expect("a message"), &message)
+    }
+
+    #[test]
+    fn an_answer_is_kept_as_long_as_it_says_and_no_longer_than_half_a_minute() {
+        for (said, seconds) in [
+            (said(ResponseCode::NoError, Some(7), None), 7),
+            (said(ResponseCode::NoError, Some(86_400), None), 30),
+            (said(ResponseCode::NoError, Some(0), None), 0),
+            (said(ResponseCode::NoError, None, Some(9)), 9),
+            (said(ResponseCode::NXDomain, None, Some(9)), 9),
+            (said(ResponseCode::NXDomain, None, None), 0),
+            (said(ResponseCode::ServFail, Some(60), None), 1),
+        ] {
+            let (mut cache, came) = (Cache::default(), Instant::now());
+            cache.put(key(0), said.clone(), came);
+            let is_kept = |after| cache.get(&key(0), came + Duration::from_secs(after)).is_some();
+            assert_eq!((0..100).map(is_kept).filter(|it| *it).count(), seconds, "{said:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_said_again_is_older() {
+        let reply = said(ResponseCode::NoError, Some(60), None).reply(Duration::from_secs(20));
+        assert_eq!(reply.answers[0].ttl, 40);
+    }
+
+    #[test]
+    fn a_flood_of_names_is_bounded_and_leaves_those_that_are_asked_for() {
+        let (mut cache, now) = (Cache::default(), Instant::now());
+        let said = said(ResponseCode::NoError, Some(60), None);
+        for number in 0..6000 {
+            cache.put(key(number), said.clone(), now);
+            assert!(cache.get(&key(0), now).is_some());
+        }
+        assert!((cache.young.len() + cache.old.len()) * ENTRY_BYTES <= 2 * GENERATION_BYTES);
+        assert!(cache.get(&key(1), now).is_none());
+    }
+}

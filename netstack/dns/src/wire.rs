@@ -1,0 +1,302 @@
+//! Questions as they come, and answers as they go (RFC 1035, 4.1; EDNS: RFC 6891).
+//!
+//! Nearly all questions are for addresses of the cluster, or for names that a search list made up. Their answers are written
+//! without making records first: the question is copied, and all that follows points into it.
+
+use std::net::IpAddr;
+
+use hickory_resolver::proto::ProtoError;
+use hickory_resolver::proto::op::{
+    DEFAULT_MAX_PAYLOAD_LEN, Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode,
+    Query, ResponseCode,
+};
+use hickory_resolver::proto::rr::{DNSClass, Name, Record, RecordType};
+use hickory_resolver::proto::serialize::binary::{
+    BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
+};
+
+/// For how long the cluster's names, and that one is not there, may be remembered. Asking again costs microseconds, and a pod that
+/// waits for a service to be made finds it soon.
+pub(crate) const TTL_SECONDS: u32 = 5;
+/// The most that is sent or asked for in one datagram: it is not fragmented on any path.
+pub(crate) const DATAGRAM_BYTES: u16 = DEFAULT_MAX_PAYLOAD_LEN;
+
+const HEADER_BYTES: usize = 12;
+/// Of an OPT record without options.
+const EDNS_BYTES: u16 = 11;
+/// Of a record whose name is a pointer, before its data.
+const RECORD_BYTES: usize = 12;
+const POINTER: u16 = 0xc000;
+
+/// How a question came.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Udp,
+    Tcp,
+}
+
+/// What somebody asks.
+pub(crate) struct Question {
+    pub(crate) query: Query,
+    metadata: Metadata,
+    /// With EDNS: whether signatures are wanted.
+    edns: Option<bool>,
+    /// How long the answer may be.
+    pub(crate) room_bytes: u16,
+    /// Where the question ends in its message.
+    end: usize,
+}
+
+/// Why a message is not answered by looking its name up.
+pub(crate) enum NoQuestion {
+    /// It is too short to be answered, or an answer: two servers would never end.
+    Ignored,
+    /// It is told so.
+    Refused(Metadata, ResponseCode),
+    /// The same, for one that could be read.
+    Declined(Box<Question>, ResponseCode),
+}
+
+/// An answer of records.
+#[derive(Default)]
+pub(crate) struct Reply {
+    pub(crate) code: ResponseCode,
+    pub(crate) is_authoritative: bool,
+    /// An upstream has checked its signatures.
+    pub(crate) is_authentic: bool,
+    pub(crate) answers: Vec<Record>,
+    pub(crate) authorities: Vec<Record>,
+    pub(crate) additionals: Vec<Record>,
+}
+
+/// An answer of the zone that needs no records.
+#[derive(Clone, Copy)]
+pub(crate) enum Short<'a> {
+    /// Of one family.
+    Addresses(&'a [IpAddr]),
+    /// None: the code, the zone that the name ends with, and the data of its SOA record (RFC 2308).
+    Nothing { code: ResponseCode, apex: &'a str, authority: &'a [u8] },
+}
+
+impl Question {
+    pub(crate) fn read(message: &[u8], transport: Transport) -> Result<Self, NoQuestion> {
+        let mut decoder = BinDecoder::new(message);
+        let Header { metadata, counts } =
+            Header::read(&mut decoder).map_err(|_| NoQuestion::Ignored)?;
+        if metadata.message_type != MessageType::Query {
+            return Err(NoQuestion::Ignored);
+        }
+        if metadata.op_code != OpCode::Query {
+            return Err(NoQuestion::Refused(metadata, ResponseCode::NotImp));
+        }
+        let (query, end, edns) = body(&mut decoder, counts)
+            .ok_or(NoQuestion::Refused(metadata, ResponseCode::FormErr))?;
+        let room_bytes = match transport {
+            Transport::Udp => edns.as_ref().map_or(0, Edns::max_payload).clamp(512, DATAGRAM_BYTES),
+            Transport::Tcp => u16::MAX,
+        };
+        let is_transfer = matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
+        let declined = match &edns {
+            Some(edns) if edns.version() > 0 => Some(ResponseCode::BADVERS),
+            _ if is_transfer || query.query_class != DNSClass::IN => Some(ResponseCode::Refused),
+            _ => None,
+        };
+        let edns = edns.map(|edns| edns.flags().dnssec_ok);
+        let question = Self { query, metadata, edns, room_bytes, end };
+        match declined {
+            Some(code) => Err(NoQuestion::Declined(Box::new(question), code)),
+            None => Ok(question),
+        }
+    }
+
+    /// Whether the asker wants signatures, and whether it checks them itself (RFC 4035, 3.2).
+    pub(crate) fn signatures(&self) -> (bool, bool) {
+        (self.edns == Some(true), self.metadata.checking_disabled)
+    }
+
+    /// Writes the answer to `message`, which this was read from.
+    pub(crate) fn write_short(
+        &self,
+        message: &[u8],
+        short: Short<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ProtoError> {
+        self.write(out, |encoder, header| {
+            header.metadata.authoritative = true;
+            encoder.emit_vec(&message[HEADER_BYTES..self.end])?;
+            match short {
+                Short::Addresses(addresses) => self.addresses(addresses, encoder, header),
+                Short::Nothing { code, apex, authority } => {
+                    header.metadata.response_code = code;
+                    header.counts.authorities = 1;
+                    // Behind it are a zero, the type and the class; before it a length.
+                    record(self.end - 5 - apex.len() - 1, RecordType::SOA, authority, encoder)
+                }
+            }
+        })
+    }
+
+    /// Writes as much of an answer as there is room for.
+    pub(crate) fn write_reply(&self, reply: &Reply, out: &mut Vec<u8>) -> Result<(), ProtoError> {
+        self.write(out, |encoder, Header { metadata, counts }| {
+            metadata.response_code = reply.code;
+            metadata.authoritative = reply.is_authoritative;
+            let is_asked_for = self.metadata.authentic_data || self.edns == Some(true);
+            metadata.authentic_data = reply.is_authentic && is_asked_for;
+            self.query.emit(encoder)?;
+            for (records, count, is_needed) in [
+                (&reply.answers, &mut counts.answers, true),
+                (&reply.authorities, &mut counts.authorities, reply.answers.is_empty()),
+                (&reply.additionals, &mut counts.additionals, false),
+            ] {
+                match encoder.emit_all(records.iter()) {
+                    Ok(written) => *count = written as u16,
+                    Err(ProtoError::NotAllRecordsWritten { count: written, .. }) => {
+                        encoder.trim();
+                        (*count, metadata.truncation) = (written as u16, is_needed);
+                        break;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Most clients take the first address, so each answer begins with another one.
+    fn addresses(
+        &self,
+        all: &[IpAddr],
+        encoder: &mut BinEncoder<'_>,
+        header: &mut Header,
+    ) -> Result<(), ProtoError> {
+        let (before, after) = all.split_at(usize::from(self.metadata.id) % all.len().max(1));
+        for address in after.iter().chain(before) {
+            let (kind, data): (_, &[u8]) = match address {
+                IpAddr::V4(address) => (RecordType::A, &address.octets()),
+                IpAddr::V6(address) => (RecordType::AAAA, &address.octets()),
+            };
+            if encoder.offset() + RECORD_BYTES + data.len() > usize::from(self.records_end()) {
+                header.metadata.truncation = true;
+                break;
+            }
+            record(HEADER_BYTES, kind, data, encoder)?;
+            header.counts.answers += 1;
+        }
+        Ok(())
+    }
+
+    fn records_end(&self) -> u16 {
+        self.room_bytes - self.edns.map_or(0, |_| EDNS_BYTES)
+    }
+
+    /// What all answers have: the header before `body`, and EDNS behind it for those who speak it.
+    fn write(
+        &self,
+        out: &mut Vec<u8>,
+        body: impl FnOnce(&mut BinEncoder<'_>, &mut Header) -> Result<(), ProtoError>,
+    ) -> Result<(), ProtoError> {
+        out.clear();
+        let mut encoder = BinEncoder::new(out);
+        let place = encoder.place::<Header>()?;
+        let mut header = response(&self.metadata);
+        header.counts.queries = 1;
+        encoder.set_max_size(self.records_end());
+        body(&mut encoder, &mut header)?;
+        encoder.set_max_size(self.room_bytes);
+        if let Some(wants_signatures) = self.edns {
+            let mut edns = edns(wants_signatures);
+            edns.set_rcode_high(header.metadata.response_code.high());
+            edns.emit(&mut encoder)?;
+            header.counts.additionals += 1;
+        }
+        place.replace(&mut encoder, header)
+    }
+}
+
+impl Reply {
+    /// Nothing but a code.
+    pub(crate) fn of(code: ResponseCode) -> Self {
+        Self { code, ..Self::default() }
+    }
+}
+
+/// Writes the answer to a message that holds no question.
+pub(crate) fn write_refusal(
+    asked: &Metadata,
+    code: ResponseCode,
+    out: &mut Vec<u8>,
+) -> Result<(), ProtoError> {
+    let mut header = response(asked);
+    header.metadata.response_code = code;
+    out.clear();
+    header.emit(&mut BinEncoder::new(out))
+}
+
+/// What this server says of itself.
+pub(crate) fn edns(wants_signatures: bool) -> Edns {
+    let mut edns = Edns::new();
+    edns.set_max_payload(DATAGRAM_BYTES).set_dnssec_ok(wants_signatures);
+    edns
+}
+
+/// Spells a name as the zone has them: lower case, with dots. What no name of the zone has in a label becomes `?`.
+pub(crate) fn spell(name: &Name, text: &mut String) {
+    text.clear();
+    for label in name {
+        if !text.is_empty() {
+            text.push('.');
+        }
+        text.extend(label.iter().map(|byte| match byte.to_ascii_lowercase() {
+            byte @ (b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_') => char::from(byte),
+            _ => '?',
+        }));
+    }
+}
+
+/// The other way; `None` if it is too long for a name.
+pub(crate) fn name(text: &str) -> Option<Name> {
+    Name::from_labels(text.split_terminator('.').map(str::as_bytes)).ok()
+}
+
+/// The one question, where it ends, and what the asker says of itself.
+fn body(
+    decoder: &mut BinDecoder<'_>,
+    counts: HeaderCounts,
+) -> Option<(Query, usize, Option<Edns>)> {
+    // A signature may stand beside EDNS.
+    if (counts.queries, counts.answers, counts.authorities) != (1, 0, 0) || counts.additionals > 2 {
+        return None;
+    }
+    let query = Query::read(decoder).ok()?;
+    let end = decoder.index();
+    // A name that points into the header could not be copied into an answer.
+    let name_bytes = query.name.iter().map(|label| label.len() + 1).sum::<usize>() + 1;
+    if end != HEADER_BYTES + name_bytes + 4 {
+        return None;
+    }
+    let more = usize::from(counts.additionals);
+    let (_, edns, _) = Message::read_records(decoder, more, true, OpCode::Query).ok()?;
+    Some((query, end, edns))
+}
+
+fn response(asked: &Metadata) -> Header {
+    let mut metadata = Metadata::response_from_request(asked);
+    metadata.recursion_available = true;
+    Header { metadata, counts: HeaderCounts::default() }
+}
+
+/// A record of the name that stands at `name_at` in the message.
+fn record(
+    name_at: usize,
+    kind: RecordType,
+    data: &[u8],
+    encoder: &mut BinEncoder<'_>,
+) -> Result<(), ProtoError> {
+    encoder.emit_u16(POINTER | name_at as u16)?;
+    kind.emit(encoder)?;
+    DNSClass::IN.emit(encoder)?;
+    encoder.emit_u32(TTL_SECONDS)?;
+    encoder.emit_u16(data.len() as u16)?;
+    encoder.emit_vec(data)
+}

@@ -1,0 +1,38 @@
+//! The names under which addresses have PTR records (RFC 1035, 3.5; RFC 3596, 2.5).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::below;
+
+const V4: &str = "in-addr.arpa";
+const V6: &str = "ip6.arpa";
+
+/// Which of the two trees a name is in.
+pub(super) fn apex(name: &str) -> Option<&'static str> {
+    [V4, V6].into_iter().find(|apex| below(name, apex).is_some())
+}
+
+/// The address that a name is of; `None` if it is not of a whole one.
+pub(super) fn address(name: &str) -> Option<IpAddr> {
+    if let Some(backwards) = below(name, V4) {
+        let backwards: Ipv4Addr = backwards.parse().ok()?;
+        return Some(Ipv4Addr::from_bits(backwards.to_bits().swap_bytes()).into());
+    }
+    let (mut bits, mut count) = (0_u128, 0);
+    for label in below(name, V6)?.rsplit('.') {
+        let &[digit] = label.as_bytes() else { return None };
+        bits = (bits << 4) | u128::from(char::from(digit).to_digit(16)?);
+        count += 1;
+    }
+    (count == 32).then(|| Ipv6Addr::from_bits(bits).into())
+}
+
+/// Whether an address is of a network.
+pub(super) fn contains((network, prefix_length): (IpAddr, u8), address: IpAddr) -> bool {
+    let alike = match (network, address) {
+        (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
+        (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
+        _ => return false,
+    };
+    alike >= u32::from(prefix_length)
+}

@@ -1,0 +1,246 @@
+//! Other name servers: dead, slow, lying, and those that ask us. What is counted is questions, not time.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::join_all;
+use hickory_resolver::proto::op::{Message, Query, ResponseCode};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use podium_dns::{Backend, Names, Observed, Service, ServiceKind, Source, Upstreams, Zone};
+use tokio::net::UdpSocket;
+use tokio::time::{sleep, timeout};
+
+use super::{addresses, cluster, resolver, start, zone};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A name server that does as it is told.
+struct Other {
+    address: SocketAddr,
+    is_dead: Arc<AtomicBool>,
+    heard: Arc<Mutex<Vec<String>>>,
+}
+
+impl Other {
+    /// Sends what `say` makes of each question.
+    async fn that(say: impl Fn(Message) -> Vec<Message> + Send + 'static) -> Self {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        let address = socket.local_addr().expect("its address");
+        let other = Self { address, is_dead: Arc::default(), heard: Arc::default() };
+        let (is_dead, heard) = (Arc::clone(&other.is_dead), Arc::clone(&other.heard));
+        tokio::spawn(async move {
+            let mut bytes = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
+                let question = Message::from_vec(&bytes[..length]).expect("a question");
+                heard.lock().expect("the list").push(question.queries[0].name.to_ascii());
+                if !is_dead.load(Ordering::Relaxed) {
+                    for answer in say(question) {
+                        let _ = socket.send_to(&answer.to_vec().expect("an answer"), from).await;
+                    }
+                }
+            }
+        });
+        other
+    }
+
+    /// Says that every name has the address that ends so.
+    async fn saying(last: u8) -> Self {
+        Self::that(move |question| vec![answer(question, last)]).await
+    }
+
+    fn set_dead(&self, is_dead: bool) {
+        self.is_dead.store(is_dead, Ordering::Relaxed);
+    }
+
+    /// How many questions for names that begin so have come.
+    fn heard(&self, front: &str) -> usize {
+        self.heard.lock().expect("the list").iter().filter(|it| it.starts_with(front)).count()
+    }
+}
+
+fn answer(question: Message, last: u8) -> Message {
+    let mut answer = question.into_response();
+    let data = RData::from(IpAddr::from([192, 0, 2, last]));
+    answer.answers.push(Record::from_rdata(answer.queries[0].name.clone(), 60, data));
+    answer
+}
+
+/// The server under test.
+struct Ours {
+    address: SocketAddr,
+    names: Names,
+    observed: Arc<Observed>,
+}
+
+impl Ours {
+    async fn asking(machine: &[SocketAddr]) -> Self {
+        let observed = Arc::new(Observed::default());
+        let names = Names::new(Zone::new("cluster.local", &[]), Arc::clone(&observed));
+        let ours = Self { address: start(names.clone()).await, names, observed };
+        ours.route(machine, &[]);
+        ours
+    }
+
+    fn route(&self, machine: &[SocketAddr], stubs: &[(&str, SocketAddr)]) {
+        let stubs = stubs.iter().map(|(domain, at)| ((*domain).to_owned(), vec![*at])).collect();
+        self.names.forward_to(&Upstreams { machine: machine.to_vec(), stubs });
+    }
+
+    /// Asks once; the last part of the address.
+    async fn ask(&self, name: &str) -> Result<u8, ResponseCode> {
+        let mut question = Message::query();
+        question.queries.push(Query::query(Name::from_ascii(name).expect("a name"), RecordType::A));
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        socket.send_to(&question.to_vec().expect("a question"), self.address).await.expect("sent");
+        let mut bytes = [0; 512];
+        let length = timeout(PATIENCE, socket.recv(&mut bytes)).await.expect("in time");
+        let answer = Message::from_vec(&bytes[..length.expect("received")]).expect("an answer");
+        match answer.answers.first().and_then(|it| it.data.ip_addr()) {
+            Some(IpAddr::V4(address)) => Ok(address.octets()[3]),
+            Some(IpAddr::V6(_)) | None => Err(answer.metadata.response_code),
+        }
+    }
+
+    fn silent(&self) -> Vec<SocketAddr> {
+        self.observed.silent().iter().map(|it| it.address).collect()
+    }
+
+    /// Asks for a name after the other until one is answered so.
+    async fn until_answered(&self, last: u8) {
+        let mut number = 0;
+        until("the answer", async || {
+            number += 1;
+            self.ask(&format!("again{number}.org.")).await == Ok(last)
+        })
+        .await;
+    }
+}
+
+async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+    let look = async {
+        while !is_so().await {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(PATIENCE, look).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+}
+
+#[tokio::test]
+async fn a_dead_upstream_costs_one_try_and_is_found_again_when_it_is_back() {
+    let (first, second) = (Other::saying(1).await, Other::saying(2).await);
+    let ours = Ours::asking(&[first.address, second.address]).await;
+    first.set_dead(true);
+    for number in 0..30 {
+        assert_eq!(ours.ask(&format!("n{number}.org.")).await, Ok(2));
+    }
+    // A probe may repeat one of them, in the background.
+    assert!((1..=3).contains(&first.heard("n")), "{} tries", first.heard("n"));
+    until("silence", async || ours.silent() == [first.address]).await;
+    first.set_dead(false);
+    until("its answer to a probe", async || ours.silent().is_empty()).await;
+    ours.until_answered(1).await;
+}
+
+#[tokio::test]
+async fn nobody_waits_for_silent_upstreams_and_one_that_ignores_probes_is_found_again() {
+    let is_known = |question: &Message| question.queries[0].name.to_ascii().ends_with("org.");
+    let say = move |it: Message| if is_known(&it) { vec![answer(it, 1)] } else { Vec::new() };
+    let only = Other::that(say).await;
+    let ours = Ours::asking(&[only.address]).await;
+    only.set_dead(true);
+    assert_eq!(ours.ask("first.org.").await, Err(ResponseCode::ServFail));
+    until("silence", async || ours.silent() == [only.address]).await;
+    for number in 0..30 {
+        assert_eq!(ours.ask(&format!("n{number}.org.")).await, Err(ResponseCode::ServFail));
+    }
+    assert!(only.heard("n") <= 3, "{} tries", only.heard("n"));
+    only.set_dead(false);
+    ours.until_answered(1).await;
+}
+
+#[tokio::test]
+async fn a_name_that_is_never_answered_silences_no_server_and_is_asked_once_for_all() {
+    let is_slow = |question: &Message| question.queries[0].name.to_ascii().starts_with("slow");
+    let only = Other::that(move |it| if is_slow(&it) { Vec::new() } else { vec![answer(it, 1)] });
+    let only = only.await;
+    let ours = Ours::asking(&[only.address]).await;
+    let all = join_all((0..20).map(|_| ours.ask("slow.org."))).await;
+    assert_eq!(all, [Err(ResponseCode::ServFail); 20]);
+    assert_eq!(only.heard("slow"), 2, "once, and once more for a lost datagram");
+    assert_eq!((ours.ask("www.org.").await, ours.silent()), (Ok(1), Vec::new()));
+}
+
+#[tokio::test]
+async fn who_refuses_or_is_not_there_is_passed_over_and_the_answer_is_remembered() {
+    let refuse = |it: Message| {
+        vec![Message::error_msg(it.metadata.id, it.metadata.op_code, ResponseCode::Refused)]
+    };
+    let (refuses, knows) = (Other::that(refuse).await, Other::saying(3).await);
+    let nobody = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let ours = Ours::asking(&[nobody, refuses.address, knows.address]).await;
+    assert_eq!((ours.ask("www.org.").await, ours.ask("WWW.org.").await), (Ok(3), Ok(3)));
+    assert_eq!((knows.heard("www"), knows.heard("WWW")), (1, 0));
+    let remembered = ours.observed.answers().filter(|(source, ..)| *source == Source::Cache);
+    assert_eq!(remembered.map(|(.., count)| count).sum::<u64>(), 1);
+}
+
+#[tokio::test]
+async fn answers_with_another_id_or_to_another_question_are_not_heard() {
+    let forger = Other::that(|question| {
+        let (mut other_id, mut other_name) = (question.clone(), question.clone());
+        other_id.metadata.id ^= 1;
+        other_name.queries[0].name = Name::from_ascii("bank.org.").expect("a name");
+        vec![answer(other_id, 66), answer(other_name, 66), answer(question, 1)]
+    });
+    assert_eq!(Ours::asking(&[forger.await.address]).await.ask("www.org.").await, Ok(1));
+}
+
+#[tokio::test]
+async fn the_longest_stub_domain_counts_and_a_change_counts_at_once() {
+    let (world, corp, lab) =
+        (Other::saying(1).await, Other::saying(2).await, Other::saying(3).await);
+    let ours = Ours::asking(&[world.address]).await;
+    assert_eq!(ours.ask("a.lab.corp.").await, Ok(1));
+    ours.route(&[world.address], &[("corp", corp.address), ("lab.corp", lab.address)]);
+    for (name, last) in [("a.Lab.corp.", 3), ("alab.corp.", 2), ("corp.", 2), ("acorp.", 1)] {
+        assert_eq!(ours.ask(name).await, Ok(last), "{name}");
+    }
+    ours.route(&[world.address], &[("corp", corp.address)]);
+    assert_eq!(ours.ask("a.lab.corp.").await, Ok(2));
+    assert_eq!(ours.observed.upstreams().len(), 2);
+}
+
+#[tokio::test]
+async fn an_answer_that_is_cut_is_fetched_by_tcp() {
+    let upstream = zone("example.org", &[("www", cluster(9))]);
+    let pod = |last| Backend { hostname: None, address: [10, 0, 0, last].into(), ports: [].into() };
+    upstream.zone().replace(Service {
+        namespace: "a".to_owned(),
+        name: "many".to_owned(),
+        kind: ServiceKind::Headless,
+        ports: Vec::new(),
+        backends: (0..200).map(pod).collect(),
+    });
+    let ours = Ours::asking(&[start(upstream).await]).await;
+    let found = addresses(&resolver(ours.address, true), "many.a.svc.example.org.").await;
+    assert_eq!(found.map(|all| all.len()), Ok(200));
+}
+
+#[tokio::test]
+async fn a_loop_does_not_grow_is_named_and_harms_no_other_name() {
+    let world = Other::saying(1).await;
+    let ours = Ours::asking(&[]).await;
+    let back = Ours::asking(&[ours.address]).await;
+    ours.route(&[world.address], &[("corp", back.address)]);
+    assert!(ours.ask("www.corp.").await.is_err());
+    let loops =
+        || ours.observed.upstreams().iter().any(|it| it.address == back.address && it.loops);
+    until("the loop to be found", async || loops()).await;
+    assert_eq!(ours.ask("www.org.").await, Ok(1));
+    assert!(ours.observed.queries() < 100, "{} questions", ours.observed.queries());
+    back.route(&[world.address], &[]);
+    until("the loop to be over", async || ours.ask("www.corp.").await == Ok(1)).await;
+    assert!(!loops());
+}

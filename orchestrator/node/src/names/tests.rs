@@ -1,0 +1,191 @@
+//! From objects in a store to what a resolver finds that searches as a pod's does.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::rr::RecordType::{self, A, AAAA, CNAME, PTR, SRV};
+use hickory_resolver::{Resolver, TokioResolver};
+use podium_store::{EphemeralStore, Operation, Transaction, TransactionId};
+use podium_types::GroupResource;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::*;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const ABSENT: &str = "Non-Existent Domain";
+
+struct Node {
+    store: Arc<EphemeralStore>,
+    writes: AtomicU64,
+    address: SocketAddr,
+    /// By UDP, and by TCP.
+    resolvers: [TokioResolver; 2],
+}
+
+impl Node {
+    async fn start(domain: &str) -> Self {
+        let store = Arc::new(EphemeralStore::default());
+        let names = Names::new(Zone::new(domain, &[]), Arc::default());
+        let pods = "10.244.0.0/16".parse().expect("a range");
+        tokio::spawn(keep(store.clone(), names.clone(), pods, watch::channel(Vec::new()).1));
+        let address = loop {
+            // The same number must be free for UDP and TCP.
+            let free = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
+            let address = free.and_then(|socket| socket.local_addr()).expect("a free port");
+            if let Ok(server) = Server::bind(&[address], names.clone()).await {
+                tokio::spawn(server.run());
+                break address;
+            }
+        };
+        let ways = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
+        let resolvers = ways.map(|way| resolver(address, way));
+        Self { store, writes: AtomicU64::new(1), address, resolvers }
+    }
+
+    /// Null deletes it.
+    async fn put(&self, resource: GroupResource, namespace: &str, name: &str, object: Value) {
+        let key = ObjectKey::new(resource, namespace, name).storage_key().into();
+        let operations = vec![match object {
+            Value::Null => Operation::Delete { key },
+            object => Operation::Put { key, value: object.to_string().into() },
+        }];
+        let id = TransactionId(self.writes.fetch_add(1, Ordering::Relaxed).into());
+        let transaction = Transaction { id, guards: Vec::new(), operations };
+        self.store.transact(transaction).await.expect("written");
+    }
+
+    async fn service(&self, name: &str, mut spec: Value) {
+        spec["ports"] = json!([{"name": "http", "port": 80, "protocol": "TCP"}]);
+        self.put(resources::SERVICES, "shop", name, json!({"spec": spec})).await;
+    }
+
+    async fn slice(&self, name: &str, service: &str, endpoints: Value) {
+        let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": service}},
+            "endpoints": endpoints, "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}]});
+        self.put(resources::ENDPOINT_SLICES, "shop", name, slice).await;
+    }
+
+    /// Waits until the answer is this: the data of its records in order, or its code.
+    async fn finds(&self, name: &str, kind: RecordType, expected: &[&str]) {
+        let deadline = Instant::now() + PATIENCE;
+        for resolver in &self.resolvers {
+            loop {
+                let found = look_up(resolver, name, kind).await;
+                if found == expected {
+                    break;
+                }
+                assert!(Instant::now() < deadline, "{name} {kind}: {found:?}, not {expected:?}");
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+}
+
+fn resolver(server: SocketAddr, mut way: ConnectionConfig) -> TokioResolver {
+    way.port = server.port();
+    let server = NameServerConfig::new(server.ip(), true, vec![way]);
+    let mut config = ResolverConfig::from_name_servers(vec![server]);
+    for domain in ["shop.svc.cluster.local.", "svc.cluster.local.", "cluster.local."] {
+        config.add_search(domain.parse().expect("a name"));
+    }
+    let mut builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
+    let options = builder.options_mut();
+    (options.cache_size, options.ndots) = (0, 5);
+    builder.build().expect("a resolver")
+}
+
+async fn look_up(resolver: &TokioResolver, name: &str, kind: RecordType) -> Vec<String> {
+    resolver.clear_cache();
+    let mut found = match resolver.lookup(name, kind).await {
+        Ok(found) => {
+            let asked = found.answers().iter().filter(|it| it.record_type() == kind);
+            asked.map(|it| it.data.to_string()).collect()
+        }
+        Err(NetError::Dns(DnsError::NoRecordsFound(none))) => vec![none.response_code.to_string()],
+        Err(NetError::Dns(DnsError::ResponseCode(code))) => vec![code.to_string()],
+        Err(other) => vec![other.to_string()],
+    };
+    found.sort();
+    found
+}
+
+#[tokio::test]
+async fn services_are_found_by_whole_and_partial_names_with_ports_and_ways_back() {
+    let node = Node::start(DOMAIN).await;
+    node.service("web", json!({"clusterIP": "10.96.0.7", "clusterIPs": ["10.96.0.7", "fd00::7"]}))
+        .await;
+    node.service("db", json!({"clusterIP": "None"})).await;
+    node.slice("db-1", "db", json!([{"addresses": ["10.244.0.2"]}])).await;
+    for end in ["", ".shop", ".shop.svc", ".shop.svc.cluster.local."] {
+        node.finds(&format!("web{end}"), A, &["10.96.0.7"]).await;
+        node.finds(&format!("web{end}"), AAAA, &["fd00::7"]).await;
+        node.finds(&format!("db{end}"), A, &["10.244.0.2"]).await;
+        let (web, db) = (
+            "0 100 80 web.shop.svc.cluster.local.",
+            "0 100 8080 10-244-0-2.db.shop.svc.cluster.local.",
+        );
+        node.finds(&format!("_http._tcp.web{end}"), SRV, &[web]).await;
+        node.finds(&format!("_http._tcp.db{end}"), SRV, &[db]).await;
+    }
+    node.finds("7.0.96.10.in-addr.arpa.", PTR, &["web.shop.svc.cluster.local."]).await;
+    node.finds("10-244-0-2.shop.pod.cluster.local.", A, &["10.244.0.2"]).await;
+    node.put(resources::SERVICES, "shop", "web", Value::Null).await;
+    let range = json!({"spec": {"cidrs": ["10.96.0.0/16"]}});
+    node.put(resources::SERVICE_CIDRS, "", "kubernetes", range).await;
+    node.finds("web.shop.svc.cluster.local.", A, &[ABSENT]).await;
+    node.finds("7.0.96.10.in-addr.arpa.", PTR, &[ABSENT]).await;
+    node.finds("9.9.244.10.in-addr.arpa.", PTR, &[ABSENT]).await;
+}
+
+#[tokio::test]
+async fn ready_pods_are_found_by_hostname_and_subdomain() {
+    let node = Node::start(DOMAIN).await;
+    let pod = |number: u8, ready: bool| json!([{"addresses": [format!("10.244.0.{number}")], "hostname": format!("db-{number}"), "conditions": {"ready": ready}}]);
+    node.slice("one", "db", pod(1, true)).await;
+    node.slice("two", "db", pod(2, true)).await;
+    node.service("db", json!({"clusterIP": "None"})).await;
+    node.finds("db", A, &["10.244.0.1", "10.244.0.2"]).await;
+    node.finds("db-2.db.shop.svc.cluster.local.", A, &["10.244.0.2"]).await;
+    node.finds("2.0.244.10.in-addr.arpa.", PTR, &["db-2.db.shop.svc.cluster.local."]).await;
+    node.slice("two", "db", pod(2, false)).await;
+    node.finds("db-2.db.shop.svc.cluster.local.", A, &[ABSENT]).await;
+    node.finds("db", A, &["10.244.0.1"]).await;
+    node.slice("one", "another", pod(1, true)).await;
+    node.finds("db.shop.svc.cluster.local.", A, &[ABSENT]).await;
+}
+
+#[tokio::test]
+async fn an_external_name_follows_its_changes_and_becomes_an_address() {
+    let node = Node::start(DOMAIN).await;
+    for name in ["foo.example.com", "bar.example.com"] {
+        node.service("out", json!({"type": "ExternalName", "externalName": name})).await;
+        node.finds("out", CNAME, &[&format!("{name}.")]).await;
+    }
+    node.service("out", json!({"type": "ClusterIP", "clusterIP": "10.96.0.9"})).await;
+    node.finds("out", A, &["10.96.0.9"]).await;
+}
+
+#[tokio::test]
+async fn a_stub_domain_counts_for_as_long_as_it_is_there() {
+    let (node, corp) = (Node::start(DOMAIN).await, Node::start("corp").await);
+    corp.service("www", json!({"clusterIP": "192.0.2.1"})).await;
+    let alias = json!({"type": "ExternalName", "externalName": "www.shop.svc.corp"});
+    node.service("out", alias).await;
+    let stub = json!({"spec": {"nameservers": [corp.address.to_string()]}});
+    node.put(resources::STUB_DOMAINS, "", "corp", stub).await;
+    node.finds("www.shop.svc.corp.", A, &["192.0.2.1"]).await;
+    node.finds("out", A, &["192.0.2.1"]).await;
+    node.put(resources::STUB_DOMAINS, "", "corp", Value::Null).await;
+    node.finds("www.shop.svc.corp.", A, &["Query Refused"]).await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_been_told_nothing_denies_no_name() {
+    let node = Node::start(DOMAIN).await;
+    node.finds("db.shop.svc.cluster.local.", A, &["Server Failure"]).await;
+    node.service("web", json!({"clusterIP": "10.96.0.7"})).await;
+    node.finds("db.shop.svc.cluster.local.", A, &[ABSENT]).await;
+}
