@@ -517,6 +517,62 @@ fn a_pod_reaches_the_outside_by_name_tcp_and_udp(rig: &mut Rig) -> anyhow::Resul
     Ok(())
 }
 
+const NAMED: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: db}
+spec: {clusterIP: None, selector: {app: db}, ports: [{name: sql, port: 5432}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: out}
+spec: {type: ExternalName, externalName: gateway.podium.test}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: db, labels: {app: db}}
+spec:
+  hostname: db-0
+  subdomain: db
+  setHostnameAsFQDN: true
+  terminationGracePeriodSeconds: 0
+  containers:
+  - {name: web, image: busybox, imagePullPolicy: IfNotPresent, command: [sh, -c, 'hostname >/tmp/index.html; exec httpd -f -p 5432 -h /tmp']}
+";
+
+fn pods_and_services_are_found_by_their_names(rig: &mut Rig) -> anyhow::Result<()> {
+    const FULL: &str = "db-0.db.default.svc.cluster.local";
+    rig.apply(NAMED)?;
+    let page =
+        |rig: &mut Rig| rig.exec(&["wget", "-q", "-O", "-", "http://db-0.db:5432/"]).map(Some);
+    let hostname = rig.until("the pod to have its name", page)?;
+    ensure!(hostname.trim() == FULL, "{hostname}");
+    let script = format!(
+        "nslookup -type=srv _sql._tcp.db.default.svc.cluster.local; nslookup {}; wget -q -O - http://out:{OUTSIDE_PORT}/",
+        address_of(rig, "db")?
+    );
+    let said = rig.exec(&["sh", "-c", &script])?;
+    for part in [&format!(" 5432 {FULL}"), &format!("name = {FULL}"), OUTSIDE_WORD] {
+        ensure!(said.contains(part), "no {part:?} in {said}");
+    }
+    rig.kubectl.run(&["delete", "pod", "db", POD_LIMIT])?;
+    let gone = format!("nslookup -type=a {FULL} 2>&1 || true");
+    rig.until("its name to go with it", |rig| {
+        Ok(rig.exec(&["sh", "-c", &gone])?.contains("NXDOMAIN").then_some(()))
+    })
+}
+
+/// Nothing listens at the first of its servers.
+fn a_stub_domain_is_asked_of_its_own_servers(rig: &mut Rig) -> anyhow::Result<()> {
+    for (servers, word) in [("", "SERVFAIL"), (", 10.77.0.1", "Address: 10.77.0.1\n")] {
+        let head = "apiVersion: podium.dev/v1\nkind: StubDomain\nmetadata: {name: podium.test}";
+        rig.apply(&format!("{head}\nspec: {{nameservers: ['127.0.0.1:1'{servers}]}}\n"))?;
+        let look = ["sh", "-c", "nslookup -type=a gateway.podium.test 2>&1 || true"];
+        rig.until(word, |rig| Ok(rig.exec(&look)?.contains(word).then_some(())))?;
+    }
+    rig.kubectl.run(&["delete", "stubdomain", "podium.test"]).map(drop)
+}
+
 /// Look-ups go to the DNS address of the pod's own node, which is not tracked. Look-ups alone are counted: probes and clients of
 /// the API come and go meanwhile. One at the gateway, which is tracked, shows that the count would have told.
 fn a_thousand_look_ups_leave_no_tracked_connection(rig: &mut Rig) -> anyhow::Result<()> {
@@ -568,7 +624,7 @@ fn links_go_with_their_pods(rig: &mut Rig) -> anyhow::Result<()> {
 
 #[test]
 fn pods_have_their_files_and_their_network() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 20] = [
+    let scenarios: [Scenario; 22] = [
         ("pods come to run", pods_come_to_run),
         ("every volume holds what it should", every_volume_holds_what_it_should),
         ("each mount is of its kind", each_mount_is_of_its_kind),
@@ -609,6 +665,8 @@ fn pods_have_their_files_and_their_network() -> anyhow::Result<()> {
             "a pod reaches the outside by name, TCP and UDP",
             a_pod_reaches_the_outside_by_name_tcp_and_udp,
         ),
+        ("pods and services are found by their names", pods_and_services_are_found_by_their_names),
+        ("a stub domain is asked of its own servers", a_stub_domain_is_asked_of_its_own_servers),
         (
             "a thousand look-ups leave no tracked connection",
             a_thousand_look_ups_leave_no_tracked_connection,

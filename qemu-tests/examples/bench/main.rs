@@ -15,6 +15,8 @@ mod forming;
 mod guest;
 mod losses;
 mod memory;
+mod names;
+mod roles;
 mod sizes;
 mod store;
 mod succession;
@@ -34,7 +36,7 @@ use podium_qemu_tests::{Cluster, ClusterOptions, page};
 type Part = fn(&mut Bench) -> anyhow::Result<String>;
 
 /// In the order of the page.
-const PARTS: [(&str, Part); 11] = [
+const PARTS: [(&str, Part); 13] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", guest::measure),
@@ -43,8 +45,10 @@ const PARTS: [(&str, Part); 11] = [
     ("api", api::measure),
     ("custom", custom::measure),
     ("forming", forming::measure),
+    ("roles", roles::measure),
     ("losses", losses::measure),
     ("throughput", throughput::measure),
+    ("names", names::measure),
     ("upgrade", upgrade::measure),
 ];
 
