@@ -88,6 +88,8 @@ pub struct Limits {
     pub ratio_from_bytes: u64,
     /// Entries of one layer.
     pub layer_entries: u64,
+    /// Of the disk, what an archive must leave free: its images are never collected, and below a tenth pods are evicted.
+    pub free_percent: u64,
 }
 
 impl Default for Limits {
@@ -98,6 +100,7 @@ impl Default for Limits {
             ratio: 100,
             ratio_from_bytes: 512 << 20,
             layer_entries: 2_000_000,
+            free_percent: 10,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Container images: gets them from registries, keeps them by content, and unpacks their layers for overlayfs.
+//! Container images: gets them from registries or out of archives, keeps them by content, and unpacks their layers for overlayfs.
 //!
 //! When their disk fills, those go that nobody uses ([`Collector`]).
 //!
@@ -7,6 +7,7 @@
 //! # Invariants
 //!
 //! - Nothing is unpacked or believed before it matches the digest that led to it; a layer's unpacked content matches its diff id.
+//!   Docker's older archives have no digests of layers: there the diff id alone counts.
 //! - A file or folder under its final name is whole, whatever happened to the machine; see [`Images::open`].
 //! - Layers are shared between images and never change once they have their name.
 //! - Nothing in an image reaches outside its layer's folder, is a device, or takes more than [`Limits`] allow.
@@ -20,6 +21,7 @@ mod config;
 pub mod fuzz;
 mod inherit;
 mod leases;
+mod load;
 mod locks;
 mod manifest;
 mod pull;
@@ -36,6 +38,7 @@ use std::sync::Arc;
 pub use artifact::{Place, RemoteFile};
 pub use collector::{Collector, Shortage};
 pub use config::{Config, Credential, Limits, Mirror, Platform, Registry, Retries};
+pub use load::{LoadError, Offer};
 pub use manifest::ImageDefaults;
 pub use pull::{Neighbour, PullError};
 pub use reference::{Digest, Reference, ReferenceError};
@@ -47,7 +50,7 @@ pub use usage::{DiskSpace, Thresholds, Usage};
 use leases::Leases;
 use locks::Locks;
 use pull::Pull;
-use store::{ImageRecord, Store};
+use store::{ImageRecord, NameRecord, Store};
 
 /// An image that is on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +82,8 @@ struct Inner {
     leases: Leases,
     /// Who gets a layer at the moment, by its digest: pulls wait for each other's layers instead of getting them twice.
     getting: Locks,
+    /// Archives come one after the other, so that each finds the room that it has counted on.
+    loading: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Images {
@@ -93,6 +98,7 @@ impl Images {
             config,
             leases: Leases::default(),
             getting: Locks::default(),
+            loading: Arc::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -133,6 +139,43 @@ impl Images {
     #[must_use]
     pub fn lend(&self, layer: &Digest) -> Option<std::fs::File> {
         std::fs::File::open(self.inner.store.packed(layer)).ok()
+    }
+
+    /// Takes the images of an archive, under the names that they have there. No [`Collector`] deletes them until they are unloaded.
+    ///
+    /// # Errors
+    ///
+    /// [`LoadError`]; no name has changed then, unless it is the disk's.
+    pub async fn load(
+        &self,
+        offer: Offer,
+        body: impl futures::Stream<Item = std::io::Result<bytes::Bytes>> + Unpin,
+    ) -> Result<Vec<ContainerImage>, LoadError> {
+        let taken = load::run(&self.inner, offer, body).await?;
+        Ok(taken.into_iter().map(|(name, record)| self.image(name, record)).collect())
+    }
+
+    /// The images that are loaded, in the order of their names.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the disk cannot be read.
+    pub fn loaded(&self) -> Result<Vec<ContainerImage>, StoreError> {
+        let mut all = self.list()?;
+        all.retain(|it| self.inner.store.named(&it.reference).is_some_and(|name| name.is_loaded));
+        Ok(all)
+    }
+
+    /// Makes a loaded image one like any other, which goes when the disk is short. Says whether it was loaded.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the disk refuses.
+    pub fn unload(&self, reference: &Reference) -> Result<bool, StoreError> {
+        let Some(name) = self.inner.store.named(reference).filter(|name| name.is_loaded) else {
+            return Ok(false);
+        };
+        self.inner.store.put_name(&NameRecord { is_loaded: false, ..name }).map(|()| true)
     }
 
     /// A file that is no container's image, as it comes. Nothing of it is kept, and nothing compared with its digest: whoever asks
@@ -221,7 +264,7 @@ impl Images {
     }
 
     fn pulling<'a>(&'a self, reference: &'a Reference, platform: &'a Platform) -> Pull<'a> {
-        let Inner { store, config, leases, getting } = &*self.inner;
+        let Inner { store, config, leases, getting, .. } = &*self.inner;
         Pull { store, config, getting, leases, reference, platform, neighbours: None }
     }
 

@@ -19,16 +19,17 @@ use crate::registry::{Endpoint, RegistryError, endpoints};
 use crate::store::{ImageRecord, NameRecord, Store, StoreError};
 use crate::unpack::UnpackError;
 
+pub(crate) use layer::{Unusable, unpack_file};
 pub use neighbours::Neighbour;
 
 /// Manifests and indexes; the distribution specification asks registries to take 4 MiB.
-const MANIFEST_BYTES_MAX: usize = 4 << 20;
+pub(crate) const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
 /// Configurations carry the image's whole history.
-const CONFIGURATION_BYTES_MAX: usize = 8 << 20;
+pub(crate) const CONFIGURATION_BYTES_MAX: usize = 8 << 20;
 
 /// Layers of one image; overlayfs mounts no more than 500.
-const LAYERS_MAX: usize = 400;
+pub(crate) const LAYERS_MAX: usize = 400;
 
 /// Why an image could not be got (`ErrImagePull`). The messages name what was asked, where, and what is wrong with the answer.
 #[derive(Debug, Error)]
@@ -98,7 +99,7 @@ fn join(places: &[RegistryError]) -> String {
 }
 
 /// An error with its causes: these messages are shown without their sources.
-fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -180,7 +181,10 @@ impl Pull<'_> {
     }
 
     fn name(&self, record: &ImageRecord) -> Result<(), PullError> {
-        let name = NameRecord { reference: self.reference.clone(), digest: record.digest.clone() };
+        let (reference, digest) = (self.reference.clone(), record.digest.clone());
+        let before = self.store.named(&reference);
+        let is_loaded = before.is_some_and(|name| name.is_loaded && name.digest == digest);
+        let name = NameRecord { reference, digest, is_loaded };
         self.store.put_name(&name).map_err(|source| self.disk(source))
     }
 

@@ -72,6 +72,9 @@ pub(crate) struct ImageRecord {
 pub(crate) struct NameRecord {
     pub(crate) reference: Reference,
     pub(crate) digest: Digest,
+    /// It came in an archive, and there may be no place to get it from again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_loaded: bool,
 }
 
 /// An image as a collection sees it.
@@ -83,6 +86,8 @@ pub struct StoredImage {
     pub names: BTreeSet<Reference>,
     /// Its layers, which other images may share.
     pub layers: BTreeSet<Digest>,
+    /// Whether one of its names came with an archive, and so keeps it.
+    pub is_loaded: bool,
 }
 
 /// What a collection took away.
@@ -137,6 +142,14 @@ impl Store {
         let path = self.temporary("layer");
         fs::create_dir(&path).map_err(StoreError::of("make", &path))?;
         Ok(path)
+    }
+
+    /// An empty file that goes when it is closed, and what it was called.
+    pub(crate) fn nameless(&self) -> Result<(File, PathBuf), StoreError> {
+        let path = self.temporary("archive");
+        let file = File::create_new(&path).map_err(StoreError::of("make", &path))?;
+        remove(&path)?;
+        Ok((file, path))
     }
 
     /// A name that nothing else has while this process runs.
@@ -200,11 +213,11 @@ impl Store {
 
     /// The image that a reference led to last, if all of it is here.
     pub(crate) fn find(&self, reference: &Reference) -> Option<ImageRecord> {
-        let name: NameRecord = read_record(&self.name(reference))?;
-        if name.reference != *reference {
-            return None;
-        }
-        self.image(&name.digest)
+        self.image(&self.named(reference)?.digest)
+    }
+
+    pub(crate) fn named(&self, reference: &Reference) -> Option<NameRecord> {
+        read_record::<NameRecord>(&self.name(reference)).filter(|it| it.reference == *reference)
     }
 
     /// An image by digest, if all of it is here.
@@ -224,13 +237,16 @@ impl Store {
     /// Every image, whether a name leads to it or not.
     pub(crate) fn images(&self) -> Result<Vec<StoredImage>, StoreError> {
         let mut names: BTreeMap<Digest, BTreeSet<Reference>> = BTreeMap::new();
+        let mut loaded = BTreeSet::new();
         for name in self.names()? {
+            loaded.extend(name.is_loaded.then(|| name.digest.clone()));
             names.entry(name.digest).or_default().insert(name.reference);
         }
         let records = self.records::<ImageRecord>("images")?.into_iter();
         let stored = records.map(|record| StoredImage {
             names: names.remove(&record.digest).unwrap_or_default(),
             layers: record.diff_ids.into_iter().collect(),
+            is_loaded: loaded.contains(&record.digest),
             digest: record.digest,
         });
         Ok(stored.collect())

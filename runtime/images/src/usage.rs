@@ -76,7 +76,8 @@ impl Usage {
         for image in images {
             let known = before.get(&image.digest).copied();
             let mut seen = known.unwrap_or(Seen { first: now, used: None });
-            if digests.contains(&image.digest) || !image.names.is_disjoint(in_use) {
+            let is_used = digests.contains(&image.digest) || !image.names.is_disjoint(in_use);
+            if is_used || image.is_loaded {
                 seen.used = Some(now);
             }
             self.seen.insert(image.digest.clone(), seen);

@@ -1,7 +1,7 @@
 //! Gets one layer: download with checking and taking up again, then unpacking into its final place.
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use futures::StreamExt as _;
@@ -29,7 +29,7 @@ enum Broken {
 }
 
 /// Why a layer that has arrived is not in the store.
-enum Unusable {
+pub(crate) enum Unusable {
     Layer(UnpackError),
     Disk(StoreError),
 }
@@ -210,11 +210,23 @@ fn unpack_into(
     expected: &Digest,
     limits: &Limits,
 ) -> Result<Digest, Unusable> {
+    let result = File::open(download)
+        .map_err(|error| Unusable::Layer(UnpackError::Read(error)))
+        .and_then(|file| unpack_file(store, file, size, expected, limits));
+    let _ = std::fs::remove_file(download);
+    result
+}
+
+/// The same of a layer that is read from anywhere.
+pub(crate) fn unpack_file(
+    store: &Store,
+    file: impl Read,
+    size: u64,
+    expected: &Digest,
+    limits: &Limits,
+) -> Result<Digest, Unusable> {
     let target = store.unpacking().map_err(Unusable::Disk)?;
-    let unpacked = File::open(download)
-        .map_err(UnpackError::Read)
-        .and_then(|file| unpack::unpack(file, size, &target, limits));
-    let result = match unpacked {
+    let result = match unpack::unpack(file, size, &target, limits) {
         Ok(Unpacked { diff_id, implied, .. }) if diff_id == *expected => store
             .put_implied(expected, &implied)
             .and_then(|()| store.adopt_layer(&target, expected))
@@ -225,6 +237,5 @@ fn unpack_into(
     };
     // Either the folder has its final name now, or nobody wants it.
     let _ = std::fs::remove_dir_all(&target);
-    let _ = std::fs::remove_file(download);
     result
 }

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use super::*;
 
 const LIMITS: Limits = Limits {
+    free_percent: 0,
     layer_download_bytes: u64::MAX,
     layer_bytes: 64 << 20,
     ratio: 100,

@@ -24,6 +24,7 @@ fn reference(text: &str) -> Reference {
 /// An image with a layer for each letter of its name.
 fn image(name: &str) -> StoredImage {
     StoredImage {
+        is_loaded: false,
         digest: digest(name),
         names: BTreeSet::from([reference(name)]),
         layers: name.chars().map(|letter| digest(&letter.to_string())).collect(),

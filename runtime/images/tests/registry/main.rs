@@ -2,6 +2,7 @@
 
 mod debian;
 mod files;
+mod loading;
 mod neighbours;
 mod server;
 

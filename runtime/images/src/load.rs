@@ -1,0 +1,203 @@
+//! Images out of an archive instead of a registry, as `docker save` and skopeo write them.
+//!
+//! An archive says last what is in it, so it goes to the disk first, into a file without a name. All its images get their names when
+//! all are unpacked, or none does. They stay until they are let go, however full the disk is; so none is taken that would fill it.
+
+mod archive;
+mod contents;
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
+use sha2::{Digest as _, Sha256};
+use thiserror::Error;
+use tokio::io::{AsyncWriteExt as _, BufWriter};
+use tokio::time::timeout;
+
+use crate::config::Platform;
+use crate::pull::{Unusable, blocking, chain, unpack_file};
+use crate::reference::{Digest, Reference};
+use crate::store::{ImageRecord, NameRecord, StoreError};
+use crate::usage::DiskSpace;
+use crate::{Inner, inherit};
+use archive::Archive;
+use contents::{Found, Layer};
+
+/// A sender that says nothing for so long is gone, and others wait behind it.
+const SILENCE: Duration = Duration::from_secs(60);
+/// What each byte may take besides: 100 kB a second.
+const MICROSECONDS_EACH: u64 = 10;
+
+/// An archive that is offered.
+#[derive(Clone, Debug)]
+pub struct Offer {
+    /// How long it is.
+    pub bytes: u64,
+    /// What its only image is to be called, instead of what the archive says.
+    pub name: Option<Reference>,
+    /// Which variant of its images is taken.
+    pub platform: Platform,
+}
+
+/// Why an archive's images are not here.
+#[derive(Debug, Error)]
+pub enum LoadError {
+    /// It is no archive of images, or something in it is not what it should be.
+    #[error("{0}")]
+    Invalid(String),
+    /// It would fill the disk.
+    #[error(
+        "an archive of {bytes} bytes needs twice that room, and the disk has {spare_bytes} to spare"
+    )]
+    Room {
+        /// How long it is.
+        bytes: u64,
+        /// What is free beyond what has to stay so.
+        spare_bytes: u64,
+    },
+    /// It is not all there.
+    #[error("the archive does not come whole: {0}")]
+    Broken(String),
+    /// The disk refused.
+    #[error(transparent)]
+    Disk(#[from] StoreError),
+}
+
+/// Takes an archive, one at a time. What does not fit is refused before `body` is read.
+pub(crate) async fn run(
+    inner: &Arc<Inner>,
+    offer: Offer,
+    body: impl Stream<Item = io::Result<Bytes>> + Unpin,
+) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
+    let alone = Arc::clone(&inner.loading).lock_owned().await;
+    fits(offer.bytes, inner.store.disk_space()?, inner.config.limits.free_percent)?;
+    let limit = SILENCE + Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_EACH));
+    let slow = |_| LoadError::Broken(format!("it takes more than {} s", limit.as_secs()));
+    let file = timeout(limit, receive(inner, offer.bytes, body)).await.map_err(slow)??;
+    let inner = Arc::clone(inner);
+    blocking(move || {
+        let _alone = alone;
+        take(&inner, &Archive::open(file)?, &offer)
+    })
+    .await
+}
+
+/// The archive and what it unpacks to are there at once.
+fn fits(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
+    let spare_bytes = disk.free_bytes.saturating_sub(disk.total_bytes / 100 * free_percent);
+    if bytes > spare_bytes / 2 { Err(LoadError::Room { bytes, spare_bytes }) } else { Ok(()) }
+}
+
+async fn receive(
+    inner: &Inner,
+    bytes: u64,
+    mut body: impl Stream<Item = io::Result<Bytes>> + Unpin,
+) -> Result<File, LoadError> {
+    let (file, path) = inner.store.nameless()?;
+    let disk = |source| StoreError::of("write the archive", &path)(source);
+    let mut file = BufWriter::with_capacity(256 << 10, tokio::fs::File::from_std(file));
+    let silent = |_| LoadError::Broken(format!("nothing comes for {} s", SILENCE.as_secs()));
+    let mut left = bytes;
+    while left > 0 {
+        let piece = timeout(SILENCE, body.next()).await.map_err(silent)?;
+        let piece = piece.ok_or_else(|| LoadError::Broken(format!("{left} bytes are missing")))?;
+        let piece = piece.map_err(|error| LoadError::Broken(error.to_string()))?;
+        let longer = || LoadError::Broken(format!("it has more than {bytes} bytes"));
+        left = left.checked_sub(piece.len() as u64).ok_or_else(longer)?;
+        file.write_all(&piece).await.map_err(disk)?;
+    }
+    file.flush().await.map_err(disk)?;
+    Ok(file.into_inner().into_std().await)
+}
+
+/// Blocks.
+fn take(
+    inner: &Inner,
+    archive: &Archive,
+    offer: &Offer,
+) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
+    let (mut taken, mut leases) = (Vec::new(), Vec::new());
+    for (name, entry) in contents::list(archive, offer)? {
+        let about = |error: LoadError| match error {
+            LoadError::Invalid(reason) => LoadError::Invalid(format!("{name}: {reason}")),
+            other => other,
+        };
+        let found = entry.read(archive, &name, &offer.platform).map_err(about)?;
+        // Until it has a name, nothing else keeps an image.
+        leases.push(inner.leases.take([&found.digest]));
+        let record = unpack_image(inner, archive, found).map_err(about)?;
+        taken.push((name, record));
+    }
+    for (name, record) in &taken {
+        let (reference, digest) = (name.clone(), record.digest.clone());
+        inner.store.put_name(&NameRecord { reference, digest, is_loaded: true })?;
+    }
+    Ok(taken)
+}
+
+fn unpack_image(inner: &Inner, archive: &Archive, found: Found) -> Result<ImageRecord, LoadError> {
+    let Found { digest, manifest, config, size_bytes, layers, defaults } = found;
+    let mut diff_ids: Vec<Digest> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
+    let folders = inherit::digest(&diff_ids);
+    let _layers = inner.leases.take(diff_ids.iter().chain([&folders]));
+    for layer in layers.iter().filter(|layer| !inner.store.layer(&layer.diff_id).is_dir()) {
+        unpack_layer(inner, archive, layer)?;
+    }
+    if inherit::make_folders(&inner.store, &diff_ids, &folders)? {
+        diff_ids.push(folders);
+    }
+    let record = ImageRecord { digest, manifest, config, diff_ids, size_bytes, defaults };
+    inner.store.put_image(&record)?;
+    Ok(record)
+}
+
+fn unpack_layer(inner: &Inner, archive: &Archive, layer: &Layer) -> Result<(), LoadError> {
+    if let Some(expected) = &layer.digest {
+        let actual = digest_of(archive.file(&layer.path)?);
+        let actual = actual.map_err(|error| invalid(format!("{}: {error}", layer.path)))?;
+        verify("layer", expected, &actual)?;
+    }
+    let file = archive.file(&layer.path)?;
+    let bytes = file.limit();
+    match unpack_file(&inner.store, file, bytes, &layer.diff_id, &inner.config.limits) {
+        Ok(actual) => verify("layer content (diff id)", &layer.diff_id, &actual),
+        Err(Unusable::Disk(source)) => Err(source.into()),
+        Err(Unusable::Layer(source)) => Err(invalid(format!("{}: {}", layer.path, chain(&source)))),
+    }
+}
+
+fn digest_of(mut file: io::Take<&File>) -> io::Result<Digest> {
+    let (mut hash, mut piece) = (Sha256::new(), vec![0; 256 << 10]);
+    while let length @ 1.. = file.read(&mut piece)? {
+        hash.update(piece.get(..length).unwrap_or_default());
+    }
+    Ok(Digest::from_bytes(&hash.finalize()))
+}
+
+fn verify(what: &str, expected: &Digest, actual: &Digest) -> Result<(), LoadError> {
+    if expected == actual {
+        return Ok(());
+    }
+    Err(invalid(format!("{what} digest mismatch: expected {expected}, got {actual}")))
+}
+
+fn invalid(reason: impl Into<String>) -> LoadError {
+    LoadError::Invalid(reason.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenth_of_the_disk_stays_free() {
+        let disk = |free_bytes| DiskSpace { total_bytes: 1000, free_bytes };
+        assert!(fits(200, disk(500), 10).is_ok());
+        assert!(fits(201, disk(500), 10).is_err());
+        assert!(fits(1, disk(50), 10).is_err());
+    }
+}

@@ -1,0 +1,98 @@
+//! The files of a tar archive, by name and in any order. Nothing of it is written anywhere by the name that it has there.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom, Take};
+use std::os::unix::fs::FileExt as _;
+
+use super::{LoadError, invalid};
+
+/// An image has some dozen files.
+const ENTRIES_MAX: usize = 20_000;
+/// How gzip and zstd begin.
+const COMPRESSED: [[u8; 2]; 2] = [[0x1f, 0x8b], [0x28, 0xb5]];
+
+pub(super) struct Archive {
+    file: File,
+    entries: BTreeMap<String, Entry>,
+}
+
+enum Entry {
+    File {
+        at: u64,
+        bytes: u64,
+    },
+    /// Docker writes a layer that comes twice as `../<id>/layer.tar`.
+    Link(String),
+}
+
+impl Archive {
+    pub(super) fn open(file: File) -> Result<Self, LoadError> {
+        match entries(&file) {
+            Ok(entries) => Ok(Self { file, entries }),
+            Err(_) if is_compressed(&file) => {
+                Err(invalid("the archive is compressed; give the tar file that is in it"))
+            }
+            Err(error) => Err(invalid(format!("it is no tar archive: {error}"))),
+        }
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.entries.contains_key(name)
+    }
+
+    /// One file. It is to be read before the next is asked for.
+    pub(super) fn file(&self, name: &str) -> Result<Take<&File>, LoadError> {
+        let entry = match self.entries.get(plain(name)) {
+            Some(Entry::Link(to)) => self.entries.get(to),
+            entry => entry,
+        };
+        let Some(Entry::File { at, bytes }) = entry else {
+            return Err(invalid(format!("the archive has no file {name:.200}")));
+        };
+        let mut file = &self.file;
+        file.seek(SeekFrom::Start(*at)).map_err(|error| invalid(format!("{name}: {error}")))?;
+        Ok(file.take(*bytes))
+    }
+
+    /// A small one, whole.
+    pub(super) fn read(&self, name: &str, bytes_max: usize) -> Result<Vec<u8>, LoadError> {
+        let mut file = self.file(name)?;
+        if file.limit() > bytes_max as u64 {
+            return Err(invalid(format!("{name} has more than {bytes_max} bytes")));
+        }
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).map_err(|error| invalid(format!("{name}: {error}")))?;
+        Ok(bytes)
+    }
+}
+
+fn entries(mut file: &File) -> io::Result<BTreeMap<String, Entry>> {
+    file.rewind()?;
+    let (mut archive, mut entries) = (tar::Archive::new(file), BTreeMap::new());
+    // Raw: a long name would be read into memory however long it is, and the names that count here fit a header.
+    for (count, entry) in archive.entries_with_seek()?.raw(true).enumerate() {
+        if count >= ENTRIES_MAX {
+            return Err(io::Error::other(format!("it has more than {ENTRIES_MAX} entries")));
+        }
+        let entry = entry?;
+        let text = |bytes: &[u8]| plain(&String::from_utf8_lossy(bytes)).to_owned();
+        let (header, at, bytes) = (entry.header(), entry.raw_file_position(), entry.size());
+        let found = match header.link_name_bytes() {
+            _ if header.entry_type().is_file() => Entry::File { at, bytes },
+            Some(to) => Entry::Link(text(&to)),
+            None => continue,
+        };
+        entries.insert(text(&header.path_bytes()), found);
+    }
+    Ok(entries)
+}
+
+fn plain(name: &str) -> &str {
+    name.trim_start_matches("../").trim_start_matches("./")
+}
+
+fn is_compressed(file: &File) -> bool {
+    let mut start = [0; 2];
+    file.read_exact_at(&mut start, 0).is_ok() && COMPRESSED.contains(&start)
+}

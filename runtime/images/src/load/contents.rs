@@ -1,0 +1,234 @@
+//! Which images an archive has, what they are called, and which of its files are their layers.
+//!
+//! The OCI's image layout lists them in `index.json`, Docker's older form in `manifest.json`. Newer Dockers write both, and the first
+//! counts, since it has the digests that a registry would tell. The older form has no manifests: an image's digest is then that of its
+//! configuration, and a layer is known by its diff id alone.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::archive::Archive;
+use super::{LoadError, Offer, invalid, verify};
+use crate::config::Platform;
+use crate::manifest::{Configuration, Document, ImageDefaults, Manifest};
+use crate::pull::{CONFIGURATION_BYTES_MAX, LAYERS_MAX, MANIFEST_BYTES_MAX};
+use crate::reference::{Digest, Reference, ReferenceError};
+
+/// All of them are named in one answer between machines.
+const NAMES_MAX: usize = 256;
+/// Where an index says what an image is called: containerd's full name, then the specification's, which may be a tag alone.
+const ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
+
+/// An image as the archive's list has it.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Entry {
+    /// A manifest, or an index of several.
+    Layout(Digest),
+    /// Files.
+    Docker { config: String, layers: Vec<String> },
+}
+
+/// An image whose documents are what their digests say.
+pub(super) struct Found {
+    pub(super) digest: Digest,
+    pub(super) manifest: Digest,
+    pub(super) config: Digest,
+    pub(super) size_bytes: u64,
+    /// Bottom first.
+    pub(super) layers: Vec<Layer>,
+    pub(super) defaults: ImageDefaults,
+}
+
+pub(super) struct Layer {
+    /// In the archive.
+    pub(super) path: String,
+    pub(super) digest: Option<Digest>,
+    pub(super) diff_id: Digest,
+}
+
+/// Images with their names, if they have any.
+type Listed = Vec<(Option<String>, Entry)>;
+
+/// The images that are to be taken, by name.
+pub(super) fn list(
+    archive: &Archive,
+    offer: &Offer,
+) -> Result<BTreeMap<Reference, Entry>, LoadError> {
+    let mut listed = if archive.has("index.json") { layout(archive)? } else { Listed::new() };
+    if listed.iter().all(|(name, _)| name.is_none()) && archive.has("manifest.json") {
+        listed = docker(archive)?;
+    }
+    let Some((_, first)) = listed.first() else {
+        return Err(invalid("the archive lists no image, in index.json or in manifest.json"));
+    };
+    if let Some(name) = &offer.name {
+        return match listed.iter().all(|(_, entry)| entry == first) {
+            true => Ok(BTreeMap::from([(name.clone(), first.clone())])),
+            false => Err(invalid("the archive has several images, which cannot have one name")),
+        };
+    }
+    let mut named = BTreeMap::new();
+    for (name, entry) in listed {
+        let Some(name) = name else { continue };
+        let name: Reference =
+            name.parse().map_err(|error: ReferenceError| invalid(format!("{error}")))?;
+        if named.insert(name.clone(), entry.clone()).is_some_and(|other| other != entry) {
+            return Err(invalid(format!("the archive has two images that are called {name}")));
+        }
+    }
+    match named.len() {
+        0 => {
+            Err(invalid("no image in the archive has a name: save it by its name, or give it one"))
+        }
+        1..=NAMES_MAX => Ok(named),
+        _ => Err(invalid(format!("the archive has more than {NAMES_MAX} names"))),
+    }
+}
+
+fn layout(archive: &Archive) -> Result<Listed, LoadError> {
+    #[derive(Deserialize)]
+    struct Index {
+        manifests: Vec<Item>,
+    }
+    #[derive(Deserialize)]
+    struct Item {
+        digest: Digest,
+        annotations: Option<BTreeMap<String, String>>,
+    }
+    let index: Index = parse("index.json", &archive.read("index.json", MANIFEST_BYTES_MAX)?)?;
+    let entry = |Item { digest, annotations }| {
+        let mut annotations = annotations.unwrap_or_default();
+        let name = ANNOTATIONS.iter().find_map(|key| annotations.remove(*key));
+        (name.filter(|name| name.contains(['/', ':'])), Entry::Layout(digest))
+    };
+    Ok(index.manifests.into_iter().map(entry).collect())
+}
+
+fn docker(archive: &Archive) -> Result<Listed, LoadError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Item {
+        config: String,
+        repo_tags: Option<Vec<String>>,
+        layers: Vec<String>,
+    }
+    let list = archive.read("manifest.json", MANIFEST_BYTES_MAX)?;
+    let mut listed = Listed::new();
+    for Item { config, repo_tags, layers } in parse::<Vec<Item>>("manifest.json", &list)? {
+        let (entry, names) = (Entry::Docker { config, layers }, repo_tags.unwrap_or_default());
+        if listed.len() + names.len() > NAMES_MAX {
+            return Err(invalid(format!("the archive has more than {NAMES_MAX} names")));
+        }
+        if names.is_empty() {
+            listed.push((None, entry.clone()));
+        }
+        listed.extend(names.into_iter().map(|name| (Some(name), entry.clone())));
+    }
+    Ok(listed)
+}
+
+impl Entry {
+    /// Reads the image's documents.
+    pub(super) fn read(
+        self,
+        archive: &Archive,
+        name: &Reference,
+        platform: &Platform,
+    ) -> Result<Found, LoadError> {
+        let found = match self {
+            Self::Layout(digest) => {
+                let (chosen, manifest) = manifest(archive, &digest, platform)?;
+                let config = blob(archive, "config", &manifest.config.digest)?;
+                let layers =
+                    manifest.layers.into_iter().map(|it| (path(&it.digest), Some(it.digest)));
+                Found { digest, manifest: chosen, ..image(archive, &config, layers, platform)? }
+            }
+            Self::Docker { config, layers } => {
+                let bytes = archive.read(&config, CONFIGURATION_BYTES_MAX)?;
+                // `<digits>.json`, `blobs/sha256/<digits>` or `sha256:<digits>`
+                let digits = config.trim_end_matches(".json").rsplit(['/', ':']).next();
+                if let Ok(expected) = format!("sha256:{}", digits.unwrap_or_default()).parse() {
+                    verify("config", &expected, &Digest::of(&bytes))?;
+                }
+                image(archive, &bytes, layers.into_iter().map(|path| (path, None)), platform)?
+            }
+        };
+        name.digest().map(|expected| verify("manifest", expected, &found.digest)).transpose()?;
+        Ok(found)
+    }
+}
+
+/// The manifest that a digest leads to, and its own digest.
+fn manifest(
+    archive: &Archive,
+    digest: &Digest,
+    platform: &Platform,
+) -> Result<(Digest, Manifest), LoadError> {
+    let document = |digest: &Digest| {
+        let read = Document::read(&blob(archive, "manifest", digest)?);
+        read.map_err(|reason| invalid(format!("manifest: {reason}")))
+    };
+    let index = match document(digest)? {
+        Document::Manifest(manifest) => return Ok((digest.clone(), manifest)),
+        Document::Index(index) => index,
+    };
+    let chosen = index.select(platform).ok_or_else(|| {
+        invalid(format!("it is made for {}, not for {platform}", index.platforms().join(", ")))
+    })?;
+    match document(chosen)? {
+        Document::Manifest(manifest) => Ok((chosen.clone(), manifest)),
+        Document::Index(_) => Err(invalid("an index leads to another index")),
+    }
+}
+
+/// An image that is known by its configuration.
+fn image(
+    archive: &Archive,
+    config: &[u8],
+    layers: impl ExactSizeIterator<Item = (String, Option<Digest>)>,
+    platform: &Platform,
+) -> Result<Found, LoadError> {
+    #[derive(Deserialize)]
+    struct MadeFor {
+        os: String,
+        architecture: String,
+    }
+    // An archive is often of the machine that has built it.
+    let MadeFor { os, architecture } = parse("its configuration", config)?;
+    if os != platform.os || architecture != platform.architecture {
+        return Err(invalid(format!("it is made for {os}/{architecture}, not for {platform}")));
+    }
+    let Configuration { config: defaults, rootfs } = parse("its configuration", config)?;
+    let (count, ids) = (layers.len(), rootfs.diff_ids.len());
+    if count != ids || !(1..=LAYERS_MAX).contains(&count) {
+        return Err(invalid(format!(
+            "it has {count} layers and its configuration {ids}; 1 to {LAYERS_MAX} are possible"
+        )));
+    }
+    let layer = |((path, digest), diff_id)| Layer { path, digest, diff_id };
+    let layers: Vec<Layer> = layers.zip(rootfs.diff_ids).map(layer).collect();
+    let mut size_bytes = config.len() as u64;
+    for layer in &layers {
+        size_bytes = size_bytes.saturating_add(archive.file(&layer.path)?.limit());
+    }
+    let (config, defaults) = (Digest::of(config), defaults.unwrap_or_default());
+    let (digest, manifest) = (config.clone(), config.clone());
+    Ok(Found { digest, manifest, config, size_bytes, layers, defaults })
+}
+
+fn blob(archive: &Archive, what: &str, digest: &Digest) -> Result<Vec<u8>, LoadError> {
+    let bytes = archive.read(&path(digest), CONFIGURATION_BYTES_MAX)?;
+    verify(what, digest, &Digest::of(&bytes))?;
+    Ok(bytes)
+}
+
+fn path(digest: &Digest) -> String {
+    format!("blobs/sha256/{}", digest.hex())
+}
+
+fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, LoadError> {
+    serde_json::from_slice(bytes)
+        .map_err(|error| invalid(format!("{what} cannot be read: {error}")))
+}
