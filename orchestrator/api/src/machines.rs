@@ -38,6 +38,15 @@ pub trait MachineStreams: Send + Sync {
         depth: Depth,
     ) -> BoxFuture<'a, Result<Summary, Status>>;
 
+    /// One of a machine's pages for Prometheus.
+    fn metrics<'a>(
+        &'a self,
+        machine: &'a str,
+        _page: MetricsPage,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move { Err(Status::nothing_there(format!("{machine} has no metrics"))) })
+    }
+
     /// `machines/<name>/image`, POST: checks an image and puts it into the machine's other slot. 422 with a cause for each refusal
     /// ([`Status::refused_image`]). What can be refused without the image is refused before `body` is read: a client that waits to be
     /// asked for it sends nothing then.
@@ -49,8 +58,30 @@ pub trait MachineStreams: Send + Sync {
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
+    /// `machines/<name>/containerimages`, POST: takes the images of an archive, and says which they are. 400 with the machine's reason
+    /// for one that it does not take; for one that it has no room for, before `body` is read.
+    fn load_images<'a>(
+        &'a self,
+        machine: &'a str,
+        archive: ImageArchive,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>>;
+
     /// `machines/<name>/config` and `reset`. 400 with the machine's reason for what it does not do.
     fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>>;
+}
+
+/// Whose names the metrics of a machine have. The order of variants is a format between machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MetricsPage {
+    /// `metrics`: kubelet's.
+    Agent,
+    /// `metrics/cadvisor`: cAdvisor's.
+    Containers,
+    /// `metrics/node`: node-exporter's.
+    Machine,
+    /// `metrics/dns`: CoreDNS'.
+    Names,
 }
 
 /// What an administrator wants of a machine. The order of variants and fields is a format between machines.
@@ -77,6 +108,13 @@ pub enum Order {
         /// `images`, `state` or `all`.
         what: String,
     },
+    /// The images of containers that were loaded.
+    ShowImages,
+    /// To keep one of them no longer than any other.
+    UnloadImage {
+        /// As a pod names it.
+        name: String,
+    },
 }
 
 impl std::fmt::Debug for Order {
@@ -89,8 +127,30 @@ impl std::fmt::Debug for Order {
             }
             Self::KeepConfig { digest } => write!(out, "keep {digest}"),
             Self::Reset { what } => write!(out, "reset {what}"),
+            Self::ShowImages => write!(out, "show images"),
+            Self::UnloadImage { name } => write!(out, "unload {name}"),
         }
     }
+}
+
+/// A file with images of containers, as `docker save` writes it. The order of fields is a format between machines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageArchive {
+    /// How long it is.
+    pub bytes: u64,
+    /// What its only image is to be called, instead of what the file says.
+    pub name: Option<String>,
+}
+
+/// An image that has come in such a file. The order of fields is a format between machines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadedImage {
+    /// In full: `docker.io/library/app:1`.
+    pub name: String,
+    /// What a pod's `imageID` shows.
+    pub digest: String,
+    /// What it took in the file.
+    pub bytes: u64,
 }
 
 /// An image, as it comes.

@@ -3,6 +3,7 @@
 //! A voter's API asks [`Machines`], which turns to this machine ([`local`]) or to another, over `podium-streams/1`
 //! ([`crate::streams`]). The words of a machine that does not answer are asked of those who keep them ([`crate::last_words`]).
 
+mod loading;
 pub(crate) mod local;
 pub(crate) mod orders;
 mod reach;
@@ -16,7 +17,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
+use podium_api::machines::{
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
+};
 use podium_peer::{Peers, Protocol};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::{Depth, Summary};
@@ -141,6 +144,36 @@ impl MachineStreams for Machines {
                 || Status::service_unavailable(format!("{machine} does not say what it uses"));
             let limit = if depth == Depth::Load { MEASURING } else { COUNTING };
             tokio::time::timeout(limit, ask).await.map_err(|_| late())?
+        })
+    }
+
+    fn load_images<'a>(
+        &'a self,
+        machine: &'a str,
+        archive: ImageArchive,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.load_images(machine, archive, body).await;
+            }
+            remote::machine_archive(self.open(machine).await?, machine, archive, body).await
+        })
+    }
+
+    fn metrics<'a>(
+        &'a self,
+        machine: &'a str,
+        page: MetricsPage,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.metrics(machine, page).await;
+            }
+            let ask =
+                async { remote::machine_metrics(self.open(machine).await?, machine, page).await };
+            let late = || Status::service_unavailable(format!("{machine} does not give metrics"));
+            tokio::time::timeout(MEASURING, ask).await.map_err(|_| late())?
         })
     }
 

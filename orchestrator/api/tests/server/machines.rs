@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
+use podium_api::machines::{BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, Order};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{OsImage, OsRefusal};
 use serde_json::{Value, json};
@@ -80,6 +80,23 @@ impl MachineStreams for Machines {
                 "n1" => serde_json::from_value(summary).map_err(Status::internal),
                 _ => Err(Status::service_unavailable(format!("{machine} is off"))),
             }
+        })
+    }
+
+    fn load_images<'a>(
+        &'a self,
+        machine: &'a str,
+        archive: ImageArchive,
+        mut body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>> {
+        Box::pin(async move {
+            let mut bytes = 0;
+            while let Some(piece) = body.next().await {
+                bytes += piece.map_err(Status::internal)?.len() as u64;
+            }
+            assert_eq!(bytes, archive.bytes);
+            let name = archive.name.ok_or_else(|| Status::bad_request("it has no name"))?;
+            Ok(vec![LoadedImage { name, digest: machine.to_owned(), bytes }])
         })
     }
 
@@ -158,6 +175,11 @@ async fn machine_takes_orders_from_who_may_give_them() {
         ("POST", "n1/reset", 400, "what is missing"),
         ("POST", "n1/reset?what=all&dryRun=All", 400, "dry run"),
         ("GET", "n1/reset", 405, ""),
+        ("GET", "n1/containerimages", 200, "show images"),
+        ("DELETE", "n1/containerimages?name=shop/web:1", 200, "unload shop/web:1"),
+        ("DELETE", "n1/containerimages", 400, "name is missing"),
+        ("DELETE", "n1/containerimages?name=a&dryRun=All", 400, "dry run"),
+        ("PUT", "n1/containerimages", 405, ""),
         ("DELETE", "n1/config", 405, ""),
         ("PUT", "n2/config", 404, ""),
     ] {
@@ -189,6 +211,23 @@ async fn image_is_passed_on_and_a_refusal_is_heard_by_who_still_sends() {
     assert_eq!(*machines.taken_bytes.lock().expect("nobody panics"), IMAGE_BYTES);
     assert_eq!(send("wrong", b'M').await, (422, "digest".to_owned()));
     assert_eq!(send("right", b'X').await, (422, "image".to_owned()));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archive_is_passed_on_for_who_may_load_images() {
+    let (server, _) = with_machine().await;
+    let path = |rest: &str| format!("{MACHINES}/{rest}");
+    let named = path("n1/containerimages?name=app:1");
+    let (code, _, text) = server.call("POST", &named, &[], &vec![0; IMAGE_BYTES]).await;
+    let loaded = json!({"images": [{"name": "app:1", "digest": "n1", "bytes": IMAGE_BYTES}]});
+    assert_eq!((code, parsed(&text)), (200, loaded));
+    for (rest, expected) in [("n1/containerimages", 400), ("n2/containerimages?name=a", 404)] {
+        assert_eq!(server.call("POST", &path(rest), &[], "tar").await.0, expected, "{rest}");
+    }
+    let bob = server.pki.identity("bob", &[]);
+    let answer = server.send(Some(bob), request("POST", &named, &[], "tar")).await;
+    assert_eq!(answer.expect("an answer").status(), 403);
     server.stop().await;
 }
 

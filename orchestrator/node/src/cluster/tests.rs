@@ -314,6 +314,9 @@ async fn start(
         name: name.clone(),
         recorder: disk.join("recorder"),
         take_image: Box::new(|_, _, _| Box::pin(async { Err(Vec::new()) })),
+        images: Images::open(disk.join("loaded"), podium_images::Config::default())
+            .expect("images"),
+        metrics: Box::new(|_| Box::pin(async { Ok(String::new()) })),
         measure: Box::new(|_| Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })),
     };
     let copies =

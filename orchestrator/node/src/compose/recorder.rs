@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use podium_agent::Agent;
 use podium_api::machines::MachineStreams;
+use podium_images::Images;
 use podium_init::recorder::{COPIES, FOLDER};
 
 use super::Parts;
 use crate::last_words::{Copies, LastWords};
 use crate::machines::Machines;
-use crate::machines::local::{Measure, TakeImage, ThisMachine};
+use crate::machines::local::{Measure, Metrics, TakeImage, ThisMachine};
 use crate::os::Os;
 
 impl Parts {
@@ -19,6 +20,7 @@ impl Parts {
         &self,
         os: Arc<Os>,
         agent: Agent,
+        images: Images,
     ) -> (Arc<Copies>, Arc<dyn MachineStreams>) {
         let (name, machines) = (self.name.clone(), self.directory.clone());
         let peers = Arc::clone(&self.cluster.peers);
@@ -30,11 +32,14 @@ impl Parts {
             let os = Arc::clone(&os);
             Box::pin(async move { os.take(&image, bytes, body).await })
         });
+        let pages = self.start_telemetry(agent.clone());
+        let metrics: Box<Metrics> = Box::new(move |page| Box::pin(Arc::clone(&pages).text(page)));
         let measure: Box<Measure> = Box::new(move |depth| {
             let agent = agent.clone();
             Box::pin(async move { agent.usage(depth).await })
         });
-        let machine = ThisMachine { name, recorder: folder.to_owned(), take_image, measure };
+        let machine =
+            ThisMachine { name, recorder: folder.to_owned(), take_image, images, measure, metrics };
         (Arc::new(copies), Arc::new(machine))
     }
 

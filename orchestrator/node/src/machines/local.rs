@@ -10,8 +10,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
-use podium_api::machines::{BootLog, ImageBody, MachineStreams, Order};
+use podium_api::machines::{
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
+};
 use podium_api::{Status, audit};
+use podium_images::Images;
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
 use podium_init::recorder::kmsg::Line;
 use podium_init::recorder::{self, Boot, COPIES};
@@ -20,7 +23,7 @@ use podium_types::{OsImage, OsRefusal};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use super::orders;
+use super::{loading, orders};
 use crate::last_words::KernelLog;
 
 /// Where the API of a voter has the files of the audit log. They stay when it votes no more.
@@ -33,6 +36,10 @@ pub(crate) type TakeImage =
 /// Says what the machine and its pods use.
 pub(crate) type Measure = dyn Fn(Depth) -> BoxFuture<'static, io::Result<Summary>> + Send + Sync;
 
+/// Writes one of its pages for Prometheus.
+pub(crate) type Metrics =
+    dyn Fn(MetricsPage) -> BoxFuture<'static, io::Result<String>> + Send + Sync;
+
 /// This machine.
 pub(crate) struct ThisMachine {
     /// Its name.
@@ -41,8 +48,12 @@ pub(crate) struct ThisMachine {
     pub(crate) recorder: PathBuf,
     /// What happens to an image.
     pub(crate) take_image: Box<TakeImage>,
+    /// The images of its containers.
+    pub(crate) images: Images,
     /// Who measures it.
     pub(crate) measure: Box<Measure>,
+    /// Who has its metrics.
+    pub(crate) metrics: Box<Metrics>,
 }
 
 impl MachineStreams for ThisMachine {
@@ -82,14 +93,38 @@ impl MachineStreams for ThisMachine {
 
     fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move {
-            orders::carry_out(order)
-                .await
-                .map_err(|error| Status::bad_request(format!("{error:#}")))
+            match order {
+                Order::ShowImages => loading::show(self.images.clone()).await,
+                Order::UnloadImage { name } => loading::unload(self.images.clone(), &name).await,
+                order => orders::carry_out(order)
+                    .await
+                    .map_err(|error| Status::bad_request(format!("{error:#}"))),
+            }
         })
     }
 
     fn usage<'a>(&'a self, _: &'a str, depth: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
         Box::pin(async move { (self.measure)(depth).await.map_err(Status::internal) })
+    }
+
+    fn load_images<'a>(
+        &'a self,
+        _: &'a str,
+        archive: ImageArchive,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>> {
+        Box::pin(async move { loading::load(&self.images, archive, body).await })
+    }
+
+    fn metrics<'a>(
+        &'a self,
+        _: &'a str,
+        page: MetricsPage,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            let text = (self.metrics)(page).await.map_err(Status::internal)?;
+            Ok(stream::once(ready(Ok(Bytes::from(text)))).boxed())
+        })
     }
 
     fn take_image<'a>(

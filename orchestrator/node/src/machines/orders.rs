@@ -26,6 +26,7 @@ pub(super) async fn carry_out(order: Order) -> anyhow::Result<Value> {
             let limit = Duration::from_secs(seconds.into());
             return Ok(json!(ask(move |init| init.configure(text, limit, dry_run)).await?));
         }
+        Order::ShowImages | Order::UnloadImage { .. } => bail!("PID 1 knows no images"),
         Order::KeepConfig { digest } => Request::KeepConfig { digest },
         Order::Reset { what } => match what.as_str() {
             "state" => Request::Reset(Wipe::State),

@@ -31,6 +31,13 @@ fn what_a_voter_asks_stays_as_it_is() {
     let order = podium_api::machines::Order::KeepConfig { digest: "ab".to_owned() };
     check(&Ask::MachineOrder { machine: "n1".to_owned(), order }, b"\x0a\x02n1\x02\x02ab");
     check(&Ask::MachineAudit { machine: "n1".to_owned() }, b"\x0b\x02n1");
+    let archive = podium_api::machines::ImageArchive { bytes: 300, name: Some("a".to_owned()) };
+    let said = b"\x0c\x02n1\xac\x02\x01\x01a";
+    check(&Ask::MachineArchive { machine: "n1".to_owned(), archive }, said);
+    let order = podium_api::machines::Order::UnloadImage { name: "a".to_owned() };
+    check(&Ask::MachineOrder { machine: "n1".to_owned(), order }, b"\x0a\x02n1\x05\x01a");
+    let page = podium_api::machines::MetricsPage::Names;
+    check(&Ask::MachineMetrics { machine: "n1".to_owned(), page }, b"\x0d\x02n1\x03");
     check(&Ask::Reach { pod: pod(), port: 6379 }, b"\x07\x07default\x01a\x01u\xeb\x31");
     let options = LogOptions { container: "c".to_owned(), ..LogOptions::default() };
     let said = b"\x08\x07default\x01a\x01u\x01c\0\0\0\0\0\0\x01";
@@ -44,6 +51,9 @@ fn what_a_voter_asks_stays_as_it_is() {
 fn what_a_pods_node_says_stays_as_it_is() {
     check(&Answer::Open, b"\x00");
     check(&Answer::Refused { code: 503, message: "m".to_owned() }, b"\x01\xf7\x03\x01m");
+    let (name, digest) = ("a".to_owned(), "d".to_owned());
+    let image = podium_api::machines::LoadedImage { name, digest, bytes: 7 };
+    check(&Answer::Loaded(vec![image]), b"\x04\x01\x01a\x01d\x07");
     check(&Down::Output(vec![7]), b"\x00\x01\x07");
     check(&Down::Errors(vec![7]), b"\x01\x01\x07");
     check(&Down::Ended(End::Complete), b"\x02\x00");

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageBody, Order};
+use podium_api::machines::{BootLog, ImageArchive, ImageBody, LoadedImage, MetricsPage, Order};
 use podium_api::streams::{
     Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, TerminalSize,
 };
@@ -61,6 +61,15 @@ pub(crate) async fn machine_audit(
     Ok(parts(open_newer(session, Ask::MachineAudit { machine: machine.to_owned() }).await?))
 }
 
+/// A page of the machine behind `session` for Prometheus. It is passed on as it comes.
+pub(crate) async fn machine_metrics(
+    session: impl Session,
+    machine: &str,
+    page: MetricsPage,
+) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
+    Ok(parts(open_newer(session, Ask::MachineMetrics { machine: machine.to_owned(), page }).await?))
+}
+
 /// How the machine behind `session` is.
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
     let ask = Ask::MachineReport { machine: machine.to_owned() };
@@ -103,17 +112,40 @@ async fn document<T: DeserializeOwned>(
 
 /// Hands an image to the machine behind `session`; it is in its slot then. What is refused without it is not read.
 pub(crate) async fn machine_image(
-    mut session: impl Session,
+    session: impl Session,
     machine: &str,
     image: OsImage,
     bytes: u64,
-    mut body: ImageBody,
+    body: ImageBody,
 ) -> Result<(), Status> {
     let ask = Ask::MachineImage { machine: machine.to_owned(), image, bytes };
+    hand_over(session, ask, body).await?.accepted()
+}
+
+/// The same of an archive with images for its containers.
+pub(crate) async fn machine_archive(
+    session: impl Session,
+    machine: &str,
+    archive: ImageArchive,
+    body: ImageBody,
+) -> Result<Vec<LoadedImage>, Status> {
+    let ask = Ask::MachineArchive { machine: machine.to_owned(), archive };
+    match hand_over(session, ask, body).await? {
+        Answer::Loaded(images) => Ok(images),
+        other => other.accepted().and(Err(Status::internal("the machine names no images"))),
+    }
+}
+
+/// Sends a file if it is wanted, and gives the last answer.
+async fn hand_over(
+    mut session: impl Session,
+    ask: Ask,
+    mut body: ImageBody,
+) -> Result<Answer, Status> {
     frame::say(&mut session, &ask, PATIENCE).await.map_err(newer)?;
     match patient_answer(&mut session).await? {
         Answer::Open => {}
-        answer => return answer.accepted(),
+        answer => return Ok(answer),
     }
     let (mut incoming, mut outgoing) = split(session);
     let send = async {
@@ -131,7 +163,7 @@ pub(crate) async fn machine_image(
         std::future::pending().await
     };
     tokio::select! {
-        answer = patient_answer(&mut incoming) => answer?.accepted(),
+        answer = patient_answer(&mut incoming) => answer,
         error = send => Err(Status::bad_request(format!("the image does not come whole: {error}"))),
     }
 }

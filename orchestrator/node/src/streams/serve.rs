@@ -4,14 +4,14 @@ use std::convert::Infallible;
 use std::io;
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::MachineStreams;
+use podium_api::machines::{ImageBody, MachineStreams};
 use podium_api::streams::{
     Connection, ExecSession, LogOptions, LogOutput, PodStreams, Reader, TerminalSize, Writer,
 };
 use podium_peer::frame::{self, FrameError};
-use podium_types::OsImage;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::{mpsc, oneshot};
@@ -56,6 +56,9 @@ where
         Ask::MachineAudit { machine: name } => {
             return give_log(stream, machine.audit(&name).await).await;
         }
+        Ask::MachineMetrics { machine: name, page } => {
+            return give_log(stream, machine.metrics(&name, page).await).await;
+        }
         Ask::MachineReport { machine: name } => {
             return give_log(stream, machine.report(&name).await.map(document)).await;
         }
@@ -66,7 +69,13 @@ where
             return give_log(stream, machine.order(&name, order).await.map(document)).await;
         }
         Ask::MachineImage { machine: name, image, bytes } => {
-            return take_image(stream, machine, &name, image, bytes).await;
+            let take = |body| machine.take_image(&name, image, bytes, body);
+            return take_file(stream, bytes, |body| take(body).map_ok(|()| Answer::Taken)).await;
+        }
+        Ask::MachineArchive { machine: name, archive } => {
+            let bytes = archive.bytes;
+            let load = |body| machine.load_images(&name, archive, body).map_ok(Answer::Loaded);
+            return take_file(stream, bytes, load).await;
         }
         Ask::Exec { pod, program } => streams.exec(&object(&pod), program.into()).await,
         Ask::Attach { pod, program } => streams.attach(&object(&pod), program.into()).await,
@@ -153,15 +162,14 @@ fn document(value: impl serde::Serialize) -> stream::BoxStream<'static, std::io:
     stream::iter([text]).boxed()
 }
 
-/// Asks for the image when it is wanted. A refusal may come before its end.
-async fn take_image<S>(
+/// Asks for the file when `take` wants it. A refusal may come before its end.
+async fn take_file<S, F>(
     session: S,
-    machine: &dyn MachineStreams,
-    name: &str,
-    image: OsImage,
     bytes: u64,
+    take: impl FnOnce(ImageBody) -> F,
 ) -> Result<(), FrameError>
 where
+    F: Future<Output = Result<Answer, Status>>,
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut incoming, mut outgoing) = split(session);
@@ -182,9 +190,7 @@ where
         std::future::pending::<Infallible>().await
     };
     let answer = tokio::select! {
-        taken = machine.take_image(name, image, bytes, body.boxed()) => {
-            taken.map_or_else(Answer::from, |()| Answer::Taken)
-        }
+        taken = take(body.boxed()) => taken.unwrap_or_else(Answer::from),
         never = pass_on => match never {},
     };
     frame::say(&mut outgoing, &answer, PATIENCE).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_api::Status;
-use podium_api::machines::{BootLog, Order};
+use podium_api::machines::{BootLog, ImageArchive, LoadedImage, MetricsPage, Order};
 use podium_api::streams::{ExecExit, ExecRequest, LogOptions, TerminalSize};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::Depth;
@@ -49,6 +49,10 @@ pub(super) enum Ask {
     MachineOrder { machine: String, order: Order },
     /// The files of the audit log that the machine has, as output.
     MachineAudit { machine: String },
+    /// Images for its containers. The archive is sent as an image for its other slot is.
+    MachineArchive { machine: String, archive: ImageArchive },
+    /// A page for Prometheus, as output.
+    MachineMetrics { machine: String, page: MetricsPage },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +95,8 @@ pub(super) enum Answer {
     Unfit { message: String, causes: Vec<(String, String, String)> },
     /// The image is in its slot.
     Taken,
+    /// These were in the archive.
+    Loaded(Vec<LoadedImage>),
 }
 
 /// From who asks.
@@ -172,7 +178,7 @@ impl Answer {
     /// The refusal as the API gives it on.
     pub(super) fn accepted(self) -> Result<(), Status> {
         match self {
-            Self::Open | Self::Taken => Ok(()),
+            Self::Open | Self::Taken | Self::Loaded(_) => Ok(()),
             Self::Refused { code: 400, message } => Err(Status::bad_request(message)),
             Self::Refused { code: 503, message } => Err(Status::service_unavailable(message)),
             Self::Unfit { message, causes } => Err(unfit(message, causes)),

@@ -136,6 +136,23 @@ impl MachineStreams for Echo {
         Box::pin(async { Ok(summary) })
     }
 
+    fn load_images<'a>(
+        &'a self,
+        machine: &'a str,
+        archive: ImageArchive,
+        mut body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>> {
+        Box::pin(async move {
+            let mut bytes = 0;
+            while let Some(piece) = body.next().await {
+                bytes += piece.map_err(Status::internal)?.len() as u64;
+            }
+            assert_eq!(bytes, archive.bytes);
+            let name = archive.name.ok_or_else(|| Status::bad_request("it has no name"))?;
+            Ok(vec![LoadedImage { name, digest: machine.to_owned(), bytes }])
+        })
+    }
+
     fn take_image<'a>(
         &'a self,
         _: &'a str,
@@ -322,6 +339,20 @@ async fn an_image_arrives_whole_or_is_refused_before_it_does() {
     let cut = vec![part(), Err(std::io::Error::other("the client is gone"))];
     let refused = give("sha256:good", cut).await.expect_err("cut short");
     assert_eq!(refused.code, 400);
+}
+
+#[tokio::test]
+async fn an_archive_arrives_and_its_images_are_named() {
+    let bytes = 3 * PART_BYTES as u64;
+    let give = |name: Option<&str>| {
+        let archive = ImageArchive { bytes, name: name.map(str::to_owned) };
+        let body = stream::iter([Ok(Bytes::from(vec![7; 3 * PART_BYTES]))]).boxed();
+        machine_archive(session().0, "n2", archive, body)
+    };
+    let image = LoadedImage { name: "app".to_owned(), digest: "n2".to_owned(), bytes };
+    assert_eq!(give(Some("app")).await.expect("taken"), [image]);
+    let refused = give(None).await.expect_err("refused");
+    assert_eq!((refused.code, refused.message.as_str()), (400, "it has no name"));
 }
 
 #[tokio::test]

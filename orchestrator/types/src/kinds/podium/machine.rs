@@ -43,6 +43,11 @@ fn subresources() -> Vec<Subresource> {
     vec![
         part("audit", &[Verb::Get], Action::MachineAudit),
         part("config", &[Verb::Create, Verb::Get, Verb::Update], Action::MachineConfig),
+        part(
+            "containerimages",
+            &[Verb::Create, Verb::Delete, Verb::Get],
+            Action::MachineContainerImages,
+        ),
         part("image", &[Verb::Create], Action::MachineImage),
         part("log", &[Verb::Get], Action::MachineLog),
         part("report", &[Verb::Get], Action::MachineReport),
