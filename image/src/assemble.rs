@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail};
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
 use podium_init::{config, sealing};
 
+use crate::built::PACKAGES;
 use crate::bytes::sha256_hex;
 use crate::deb::{self, Tree};
 use crate::fetch::{self, FetchError};
@@ -66,16 +67,18 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let version: OsVersion = options.version.parse()?;
     let text = fs::read_to_string(&options.lock)
         .with_context(|| format!("reading {}", options.lock.display()))?;
-    let lock = Lock::parse(&text).with_context(|| format!("reading {}", options.lock.display()))?;
+    let mut lock =
+        Lock::parse(&text).with_context(|| format!("reading {}", options.lock.display()))?;
     fs::create_dir_all(&options.out)
         .with_context(|| format!("making {}", options.out.display()))?;
     let mut notes = Vec::new();
     let variant = &options.variant;
     let (signer, command_line) = (variant.signer.as_ref(), variant.command_line()?);
-    let kernel_package = input(options, &lock, variant.hardware.kernel(), &mut notes)?;
-    let boot_package = input(options, &lock, Role::Boot, &mut notes)?;
-    let certificate_package = input(options, &lock, Role::Certificates, &mut notes)?;
+    let kernel_package = input(options, &mut lock, variant.hardware.kernel(), &mut notes)?;
+    let boot_package = input(options, &mut lock, Role::Boot, &mut notes)?;
+    let certificate_package = input(options, &mut lock, Role::Certificates, &mut notes)?;
     check_mke2fs(options, &lock, &mut notes)?;
+    fs::write(options.out.join(PACKAGES), lock.to_string()).context(PACKAGES)?;
 
     let kernel_contents = deb::files(&kernel_package, |path| {
         path.starts_with("boot/vmlinuz-")
@@ -180,10 +183,10 @@ pub fn pin(lock: &Path, cache: &Path) -> Result<Lock> {
     Ok(renewed)
 }
 
-/// A locked package's bytes, or the newest one's where that is allowed.
+/// A locked package's bytes, or the newest one's where that is allowed; `lock` names that one then.
 fn input(
     options: &BuildOptions,
-    lock: &Lock,
+    lock: &mut Lock,
     role: Role,
     notes: &mut Vec<String>,
 ) -> Result<Vec<u8>> {
@@ -198,7 +201,9 @@ fn input(
         "{} {} has left the archive; built with {} {} instead",
         locked.package, locked.version, newest.package, newest.version
     ));
-    Ok(fetch::locked(role, &newest, &options.cache)?)
+    let bytes = fetch::locked(role, &newest, &options.cache)?;
+    lock.inputs.insert(role, newest);
+    Ok(bytes)
 }
 
 fn check_mke2fs(options: &BuildOptions, lock: &Lock, notes: &mut Vec<String>) -> Result<()> {

@@ -86,7 +86,7 @@ pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
     Ok(newc::read(&archive)?)
 }
 
-fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {
+pub(crate) fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {
     let all = sections(uki)?;
     let section = all.iter().find(|section| section.name == name);
     section.and_then(|section| section.of(uki)).with_context(|| format!("no section {name}"))

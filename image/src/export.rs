@@ -10,6 +10,9 @@ use anyhow::{Context as _, ensure};
 use crate::disk::{self, EspFiles};
 use crate::tool;
 
+/// When every medium says that it was made: 2020-01-01.
+const ISO_SECONDS: &str = "1577836800";
+
 /// A disk as somebody wants it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -44,7 +47,7 @@ pub fn disk(
     );
     let folder = tempfile::tempdir_in(out.parent().unwrap_or(Path::new(".")))?;
     let copy = folder.path().join("disk.raw");
-    tool::run("coreutils", Command::new("cp").arg("--sparse=always").args([raw, &copy]))?;
+    tool::copy_sparse(raw, &copy)?;
     File::options().write(true).open(&copy)?.set_len(bytes)?;
     config.map(|config| disk::put_config(&copy, config)).transpose()?;
     let convert = |options: &[&str]| {
@@ -59,6 +62,7 @@ pub fn disk(
         Format::Vmdk => convert(&["vmdk", "-o", "subformat=streamOptimized"]),
         Format::Gce => {
             let mut command = Command::new("tar");
+            command.args(tool::TAR_ALIKE);
             command.args(["--format=oldgnu", "-Sczf"]).arg(out).arg("-C").arg(folder.path());
             tool::run("tar", command.arg("disk.raw"))
         }
@@ -91,6 +95,10 @@ pub fn iso(
 
     let mut command = Command::new("xorriso");
     command.args(["-as", "mkisofs", "-quiet", "-rock", "-volid", "PODIUM", "-output"]).arg(out);
+    // The same bytes whoever makes it, and whenever: its ids follow from its time.
+    command.env("SOURCE_DATE_EPOCH", ISO_SECONDS).env("TZ", "UTC");
+    command.arg("--set_all_file_dates").arg(format!("={ISO_SECONDS}"));
+    command.args(["-uid", "0", "-gid", "0", "-file-mode", "0644", "-dir-mode", "0755"]);
     // A CD cannot say the size of so large a boot image. Firmware then takes the rest of the volume, which so includes the partition.
     command.args(["-partition_offset", "16"]);
     command.args(["-append_partition", "2", "0xef"]).arg(&boot).arg("-appended_part_as_gpt");

@@ -8,12 +8,14 @@
 //! [`build`] is a function of its inputs: the same programs, the same locked packages and the same version give the
 //! same bytes, in any folder, at any time, by any user. An image that is signed for Secure Boot has the
 //! time of its signature in it. It needs no root and no loop device. Nothing here boots
-//! anything: that is the rig's job.
+//! anything: that is the rig's job. [`publish`] makes a release of images that are built, [`bundle`] a folder for places without internet.
 //!
 //! The on-disk facts that other programs rely on (file names in the initramfs, partition names and types, the format
 //! of the module index and of the ext4 template) are documented where they are written. What an image says of itself, and the names of
 //! slots, are shared with `podium-init`.
 
+pub mod built;
+pub mod bundle;
 pub mod bytes;
 pub mod deb;
 pub mod derive;
@@ -26,6 +28,7 @@ pub mod lock;
 pub mod modules;
 pub mod newc;
 pub mod pe;
+pub mod publish;
 pub mod release;
 pub mod secure_boot;
 pub mod sign;
@@ -33,6 +36,7 @@ pub mod template;
 pub mod uki;
 
 mod assemble;
+mod sums;
 mod tool;
 mod variant;
 

@@ -14,6 +14,9 @@ use sha2::{Digest as _, Sha256};
 const HEAD: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
+/// Everything in front of the 32 bytes of a public key.
+const PUBLIC_HEAD: [u8; 12] =
+    [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 const LABEL: &str = "PRIVATE KEY";
 
 /// Whoever has it can have machines run anything.
@@ -51,6 +54,17 @@ impl SigningKey {
     /// What belongs into `cluster.upgradeKeys`.
     pub fn public(&self) -> String {
         STANDARD.encode(self.0.public_key())
+    }
+
+    /// The same as openssl reads it.
+    pub(crate) fn public_pem(&self) -> String {
+        let body = STANDARD.encode([PUBLIC_HEAD.as_slice(), self.0.public_key().as_ref()].concat());
+        format!("-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n")
+    }
+
+    /// The signature of a release's checksums, 64 bytes. They begin with a digest, so it is never one of an image.
+    pub(crate) fn sign_sums(&self, text: &str) -> Vec<u8> {
+        self.0.sign(text.as_bytes()).as_ref().to_vec()
     }
 
     /// The signature of an image.

@@ -1,0 +1,128 @@
+//! A release: one folder with all that is given to others, and what lets them believe it. docs/releases.md has its files.
+//!
+//! The same images, programs, commit and key give the same bytes. Nothing is compiled here, and nothing uploaded.
+
+mod artifact;
+mod forms;
+mod history;
+mod sbom;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use podium_init::os_image::Manifest;
+use serde_json::json;
+
+use crate::built::{Built, PACKAGES, new_folder};
+use crate::bytes::sha256_hex;
+use crate::lock::Lock;
+use crate::sign::SigningKey;
+use crate::{Hardware, derive, sums};
+use history::Commit;
+use sbom::Programs;
+
+/// What a release is made of.
+#[derive(Debug)]
+pub struct Options {
+    /// The checkout that images and programs were built from.
+    pub project: PathBuf,
+    /// As `0.1.0`; each image must say the same.
+    pub version: String,
+    /// At most one for each [`Hardware`].
+    pub images: Vec<Built>,
+    /// A folder as `/usr/local`, with `podium` and what belongs to it.
+    pub programs: PathBuf,
+    /// What signs it.
+    pub key: SigningKey,
+    /// Whether that is a key that nobody keeps; the name of its file says so then.
+    pub is_thrown_away: bool,
+    /// Where the folder will be on the web. With it, there is a file for a cluster's channel.
+    pub url: Option<String>,
+}
+
+/// One image of the release.
+struct OsImage<'a> {
+    built: &'a Built,
+    hardware: Hardware,
+    /// `0.1.0` or `0.1.0-metal`.
+    tag: String,
+    uki: Vec<u8>,
+    /// `sha256:…`
+    digest: String,
+    signature: String,
+    packages: Lock,
+}
+
+/// Makes the folder `out`, and gives the text of its `SHA256SUMS`.
+///
+/// # Errors
+/// The folder exists, an image is of another version, or a program is missing or fails.
+pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
+    let Options { project, version, key, .. } = options;
+    let images = options.images.iter().map(|built| OsImage::read(built, options));
+    let images = images.collect::<anyhow::Result<Vec<_>>>()?;
+    let mut tags: Vec<&str> = images.iter().map(|image| image.tag.as_str()).collect();
+    tags.sort_unstable();
+    ensure!(tags.windows(2).all(|two| two[0] != two[1]), "two images are for the same hardware");
+    let (commit, programs) = (Commit::of(project)?, Programs::of(project)?);
+    new_folder(out, |out| {
+        for image in &images {
+            forms::write(image, out)?;
+            fs::write(image.file(out, ".cdx.json"), programs.of_image(image, &commit)?)?;
+            if let Some(url) = &options.url {
+                let name =
+                    format!("channel{}.json", image.tag.trim_start_matches(version.as_str()));
+                fs::write(out.join(name), image.channel(version, url))?;
+            }
+        }
+        let name = format!("podium-{version}-linux-amd64");
+        forms::pack(&options.programs, &out.join(format!("{name}.tar.gz")))?;
+        fs::write(out.join(format!("{name}.cdx.json")), programs.of_command_line(&commit)?)?;
+        artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
+        fs::write(out.join("CHANGELOG.md"), history::changelog(project, version)?)?;
+        let public = if options.is_thrown_away { "THROW-AWAY-KEY.pub" } else { "release.pub" };
+        fs::write(out.join(public), key.public_pem())?;
+        let text = sums::write(out)?;
+        fs::write(out.join("SHA256SUMS.sig"), key.sign_sums(&text))?;
+        Ok(text)
+    })
+}
+
+impl<'a> OsImage<'a> {
+    fn read(built: &'a Built, options: &Options) -> anyhow::Result<Self> {
+        let (version, name) = (&options.version, built.uki.display());
+        let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
+        let own = Manifest::read(&uki).with_context(|| name.to_string())?.version;
+        ensure!(own.to_string() == *version, "{name} is version {own}, and the release {version}");
+        let list = built.uki.with_file_name(PACKAGES);
+        let packages = fs::read_to_string(&list)
+            .with_context(|| format!("{}: build the image again", list.display()))?;
+        let is_cloud =
+            String::from_utf8_lossy(derive::section(&uki, ".uname")?).contains("-cloud-");
+        Ok(Self {
+            built,
+            hardware: if is_cloud { Hardware::Cloud } else { Hardware::Metal },
+            tag: if is_cloud { version.clone() } else { format!("{version}-metal") },
+            digest: format!("sha256:{}", sha256_hex(&uki)),
+            signature: options.key.sign(&uki),
+            packages: Lock::parse(&packages).with_context(|| list.display().to_string())?,
+            uki,
+        })
+    }
+
+    fn name(&self, ending: &str) -> String {
+        format!("podium-{}{ending}", self.tag)
+    }
+
+    fn file(&self, folder: &Path, ending: &str) -> PathBuf {
+        folder.join(self.name(ending))
+    }
+
+    /// What a ClusterUpgrade's `spec.channel` reads.
+    fn channel(&self, version: &str, url: &str) -> String {
+        let url = format!("{}/{}", url.trim_end_matches('/'), self.name(".efi"));
+        let image = json!({"digest": self.digest, "signature": self.signature, "url": url});
+        format!("{:#}\n", json!({"version": version, "image": image}))
+    }
+}

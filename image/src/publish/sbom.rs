@@ -1,0 +1,176 @@
+//! Bills of materials in CycloneDX 1.6: what is in an image, and what in the command line.
+//!
+//! Crates are those that cargo links when the programs are built together, with the features of that build: no build scripts, macros
+//! or tests. The programs are static, so Rust's own library and C libraries of the building machine are in them too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Context as _;
+use serde_json::{Value, json};
+
+use super::OsImage;
+use super::history::Commit;
+use crate::lock::Role;
+use crate::tool;
+
+const COMMAND_LINE: &str = "podium";
+const IN_IMAGE: [&str; 3] = ["podium-init", "podium-node", "podium-shim"];
+/// Debian's static libraries, their licences, and the crate that links them if not all programs do.
+const LIBRARIES: [(&str, &str, Option<&str>); 4] = [
+    ("libc6-dev", "LGPL-2.1-or-later", None),
+    ("libseccomp-dev", "LGPL-2.1-only", Some("libseccomp-sys")),
+    ("libelf-dev", "LGPL-3.0-or-later OR GPL-2.0-or-later", Some("libbpf-sys")),
+    ("zlib1g-dev", "Zlib", Some("libbpf-sys")),
+];
+
+/// Crates that have their licence in a file, and do not name it to cargo. A test finds the next one.
+const UNNAMED: [(&str, &str); 1] = [("rust-criu", "MIT")];
+
+/// All programs, and what they are made of. A part is known by its package URL.
+#[derive(Clone, Default)]
+pub(super) struct Programs {
+    parts: BTreeMap<String, Value>,
+    needs: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Programs {
+    pub(super) fn of(project: &Path) -> anyhow::Result<Self> {
+        let mut cargo = Command::new("cargo");
+        cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
+        cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
+        cargo.args(IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| ["--package", *name]));
+        let mut all = Self::read(&tool::ask("cargo", cargo.current_dir(project))?)?;
+        let programs: Vec<String> =
+            IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| all.called(name)).collect();
+        let rust = tool::ask("rustc", Command::new("rustc").arg("--version").current_dir(project))?;
+        let rust = rust.split(' ').nth(1).context("rustc tells no version")?;
+        all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
+        for (package, licence, by) in LIBRARIES {
+            let mut query = Command::new("dpkg-query");
+            let version = tool::ask("dpkg", query.args(["-W", "-f=${Version}", package]))?;
+            let users = by.map_or_else(|| programs.clone(), |name| all.called(name));
+            all.add(&users, part("deb/debian", package, &version, licence));
+        }
+        for program in &programs {
+            all.parts.entry(program.clone()).or_default()["type"] = json!("application");
+        }
+        Ok(all)
+    }
+
+    /// Lines as `2serde v1.0.0|MIT OR Apache-2.0`, each behind who needs it. ` (*)`: what it needs was said before.
+    fn read(tree: &str) -> anyhow::Result<Self> {
+        let (mut all, mut above) = (Self::default(), Vec::<String>::new());
+        for line in tree.lines().filter(|line| !line.is_empty()) {
+            let strange = || format!("cargo tree says {line:?}");
+            let rest = line.trim_start_matches(|it: char| it.is_ascii_digit());
+            above.truncate(line[..line.len() - rest.len()].parse().with_context(strange)?);
+            let (package, licence) = rest.rsplit_once('|').with_context(strange)?;
+            let (name, version) = package.split_once(" v").with_context(strange)?;
+            let version = version.split(' ').next().unwrap_or(version);
+            let licence = UNNAMED.iter().find(|it| it.0 == name).map_or(licence, |it| it.1);
+            // Older crates write `MIT/Apache-2.0`.
+            let choice: Vec<&str> =
+                licence.trim_end_matches("(*)").split('/').map(str::trim).collect();
+            let users: Vec<String> = above.last().cloned().into_iter().collect();
+            above.push(all.add(&users, part("cargo", name, version, &choice.join(" OR "))));
+        }
+        Ok(all)
+    }
+
+    /// The document of an image: three programs, and Debian's packages.
+    pub(super) fn of_image(&self, image: &OsImage<'_>, commit: &Commit) -> anyhow::Result<String> {
+        let mut all = self.clone();
+        let mut whole = part("generic", "podium", &image.tag, env!("CARGO_PKG_LICENSE"));
+        whole["type"] = json!("operating-system");
+        whole["hashes"] = hashes(image.digest.trim_start_matches("sha256:"));
+        let whole = [all.add(&[], whole)];
+        let programs = IN_IMAGE.iter().flat_map(|name| self.called(name));
+        all.needs.insert(whole[0].clone(), programs.collect());
+        for (role, licence) in [
+            (image.hardware.kernel(), "GPL-2.0-only"),
+            (Role::Boot, "LGPL-2.1-or-later"),
+            (Role::Certificates, "MPL-2.0"),
+        ] {
+            let input = image.packages.input(role)?;
+            let mut package = part("deb/debian", &input.package, &input.version, licence);
+            package["hashes"] = hashes(&input.sha256);
+            all.add(&whole, package);
+        }
+        Ok(all.document(&whole[0], commit))
+    }
+
+    pub(super) fn of_command_line(&self, commit: &Commit) -> anyhow::Result<String> {
+        let program = self.called(COMMAND_LINE).pop().context("cargo tree does not name podium")?;
+        Ok(self.document(&program, commit))
+    }
+
+    /// Gives its package URL.
+    fn add(&mut self, users: &[String], part: Value) -> String {
+        let id = part["purl"].as_str().unwrap_or_default().to_owned();
+        for user in users {
+            self.needs.entry(user.clone()).or_default().insert(id.clone());
+        }
+        self.parts.insert(id.clone(), part);
+        id
+    }
+
+    fn called(&self, name: &str) -> Vec<String> {
+        self.parts.iter().filter(|(_, part)| part["name"] == name).map(|it| it.0.clone()).collect()
+    }
+
+    /// Of `whole` and all that it needs.
+    fn document(&self, whole: &str, commit: &Commit) -> String {
+        let needs = |id: &str| self.needs.get(id).into_iter().flatten().map(String::as_str);
+        let (mut within, mut next) = (BTreeSet::new(), vec![whole]);
+        while let Some(id) = next.pop() {
+            if within.insert(id) {
+                next.extend(needs(id));
+            }
+        }
+        let parts = within.iter().filter(|id| **id != whole).map(|id| self.parts.get(*id));
+        let edges = |id: &&str| json!({"ref": id, "dependsOn": needs(id).collect::<Vec<_>>()});
+        let document = json!({
+            "bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1,
+            "metadata": {
+                "timestamp": commit.time, "component": self.parts.get(whole),
+                "properties": [{"name": "podium:revision", "value": commit.revision}],
+            },
+            "components": parts.collect::<Vec<_>>(),
+            "dependencies": within.iter().map(edges).collect::<Vec<_>>(),
+        });
+        format!("{document:#}\n")
+    }
+}
+
+fn part(kind: &str, name: &str, version: &str, licence: &str) -> Value {
+    let id = format!("pkg:{kind}/{name}@{version}").replace('+', "%2B");
+    let licences: Vec<Value> =
+        (!licence.is_empty()).then(|| json!({"expression": licence})).into_iter().collect();
+    json!({"type": "library", "bom-ref": id, "purl": id, "name": name, "version": version, "licenses": licences})
+}
+
+fn hashes(digits: &str) -> Value {
+    json!([{"alg": "SHA-256", "content": digits}])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_has_what_it_needs_also_where_cargo_has_said_that_of_another() {
+        let tree = "0podium-init v0.1.0 (/a v/init)|Apache-2.0\n1shared v1.0.0|MIT\n2deep v2.0.0+c|MIT/Zlib\n\
+                    1other v3.0.0|MIT\n\n0podium v0.1.0 (/a/cli)|Apache-2.0\n1shared v1.0.0|MIT (*)\n";
+        let commit = Commit { revision: String::new(), time: String::new() };
+        let text = Programs::read(tree).and_then(|it| it.of_command_line(&commit)).expect("read");
+        let document: Value = serde_json::from_str(&text).expect("JSON");
+        let told = |it: &Value| format!("{} {}", it["purl"], it["licenses"][0]["expression"]);
+        let parts: Vec<_> =
+            document["components"].as_array().expect("parts").iter().map(told).collect();
+        let expected =
+            [r#""pkg:cargo/deep@2.0.0%2Bc" "MIT OR Zlib""#, r#""pkg:cargo/shared@1.0.0" "MIT""#];
+        assert_eq!(parts, expected);
+    }
+}

@@ -1,0 +1,181 @@
+//! Releases and bundles, judged by the programs that their users have.
+//!
+//! The image is a stand-in with a few bytes for a kernel: what is shown here does not depend on whether it boots.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use podium_image::built::{Built, PACKAGES};
+use podium_image::bundle::{self, Bundle};
+use podium_image::publish::{self, release};
+use podium_image::sign::{SigningKey, new_key};
+use podium_image::uki;
+use podium_init::os_image::Manifest;
+use serde_json::Value;
+
+fn project() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn built(folder: &Path, uname: &str) -> Built {
+    let (folder, version) = (folder.join(uname), "1.2.3".parse().expect("a version"));
+    let stub = fs::read("/usr/lib/systemd/boot/efi/linuxx64.efi.stub").expect("systemd-boot-efi");
+    let uki = uki::assemble(&uki::Parts {
+        stub: &stub,
+        manifest: &Manifest { version, architecture: "amd64".into(), ..Manifest::default() },
+        command_line: "quiet",
+        os_release: "ID=podium\n",
+        uname,
+        kernel: b"a kernel",
+        initramfs: b"a root",
+        signer: None,
+    });
+    let uki = uki.expect("an image");
+    let file = |name: &str| folder.join(name);
+    let built =
+        Built { uki: file("podium-1.2.3.efi"), disk: file("podium-1.2.3.raw"), rest: vec![] };
+    fs::create_dir_all(&folder).expect("a folder");
+    fs::write(&built.uki, &uki).expect("written");
+    fs::write(&built.disk, uki).expect("written");
+    let disk = fs::File::options().write(true).open(&built.disk).expect("there");
+    disk.set_len(4 << 20).expect("longer");
+    fs::copy(project().join("image/podium-image.lock"), file(PACKAGES)).expect("copied");
+    built
+}
+
+/// What a line of the shell prints in a folder; `None` if it fails.
+fn shell(folder: &Path, line: &str) -> Option<String> {
+    let output = Command::new("sh").args(["-ec", line]).current_dir(folder).output().expect("sh");
+    eprintln!("{line}\n{}", String::from_utf8_lossy(&output.stderr));
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn json(folder: &Path, line: &str) -> Value {
+    serde_json::from_str(&shell(folder, line).expect("it works")).expect("JSON")
+}
+
+/// With inputs in a folder of its own.
+fn released(folder: &Path, key: &str) -> PathBuf {
+    let programs = folder.join("programs");
+    fs::create_dir_all(programs.join("bin")).expect("a folder");
+    fs::write(programs.join("bin/podium"), "a program").expect("written");
+    let options = publish::Options {
+        project: project(),
+        version: "1.2.3".to_owned(),
+        images: vec![built(folder, "6.12-cloud-amd64"), built(folder, "6.12-amd64")],
+        programs,
+        key: SigningKey::read(key).expect("a key"),
+        is_thrown_away: false,
+        url: Some("https://example.com/1.2.3/".to_owned()),
+    };
+    let out = folder.join("release");
+    release(&options, &out).unwrap_or_else(|error| panic!("{error:#}"));
+    let other = publish::Options { version: "1.2.4".to_owned(), ..options };
+    let refused = release(&other, &folder.join("other")).expect_err("another version");
+    assert!(refused.to_string().contains("is version 1.2.3"), "{refused}");
+    out
+}
+
+#[test]
+fn a_release_is_the_same_twice_and_others_tools_believe_it() {
+    let (work, key) = (tempfile::tempdir().expect("a folder"), new_key().expect("a key"));
+    let [out, again] = ["one", "two"].map(|name| released(&work.path().join(name), &key));
+    let sums = |folder| shell(folder, "sha256sum --check --quiet SHA256SUMS; sha256sum *");
+    assert_eq!(sums(&out).expect("whole"), sums(&again).expect("whole"));
+    let unlisted = "ls | while read -r it; do grep -q \"  $it$\" SHA256SUMS || echo $it; done";
+    assert_eq!(shell(&out, unlisted).as_deref(), Some("SHA256SUMS\nSHA256SUMS.sig\n"));
+    signatures_are_good(&out);
+    disks_are_the_image(&out);
+    artifact_and_channel_name_the_image(&out);
+    bills_have_what_is_linked(&out);
+}
+
+fn signatures_are_good(out: &Path) {
+    let verify = "openssl pkeyutl -verify -pubin -inkey release.pub -rawin";
+    assert!(shell(out, &format!("{verify} -in SHA256SUMS -sigfile SHA256SUMS.sig")).is_some());
+    assert!(shell(out, &format!("{verify} -in CHANGELOG.md -sigfile SHA256SUMS.sig")).is_none());
+    let of_image = format!(
+        "printf 'podium os image sha256:%s' $(sha256sum <podium-1.2.3.efi | cut -c-64) >../line
+         base64 -d podium-1.2.3.efi.sig >../signature; {verify} -in ../line -sigfile ../signature"
+    );
+    assert!(shell(out, &of_image).is_some());
+}
+
+fn disks_are_the_image(out: &Path) {
+    let same = "raw=../6.12-cloud-amd64/podium-1.2.3.raw
+        zstd -dc podium-1.2.3.raw.zst | cmp - $raw
+        zstd -dq podium-1.2.3.vhd.zst -o ../vhd; qemu-img compare -f vpc -F raw ../vhd $raw
+        qemu-img compare podium-1.2.3.vmdk $raw; qemu-img compare podium-1.2.3.qcow2 $raw
+        tar -xzf podium-1.2.3.gce.tar.gz -C ..; qemu-img compare ../disk.raw $raw
+        tar -xzf podium-1.2.3-image.tar.gz -C ..; cmp ../image/podium-1.2.3.raw $raw
+        cmp ../image/podium-1.2.3.efi.sig podium-1.2.3.efi.sig
+        xorriso -osirrox on -indev podium-1.2.3-metal.iso -extract /podium.efi ../efi
+        cmp ../efi podium-1.2.3-metal.efi; tar -tzf podium-1.2.3-linux-amd64.tar.gz bin/podium";
+    assert!(shell(out, same).is_some());
+}
+
+fn artifact_and_channel_name_the_image(out: &Path) {
+    for (tag, channel) in [("1.2.3", "channel.json"), ("1.2.3-metal", "channel-metal.json")] {
+        let digits = podium_image::checksum(&out.join(format!("podium-{tag}.efi"))).expect("read");
+        let copy = format!(
+            "skopeo --insecure-policy copy --quiet oci-archive:podium-1.2.3.oci.tar:{tag} dir:../{tag}
+             cmp ../{tag}/{digits} podium-{tag}.efi; cat ../{tag}/manifest.json"
+        );
+        let (labels, channel) =
+            (json(out, &copy)["annotations"].take(), json(out, &format!("cat {channel}")));
+        assert_eq!(labels["org.opencontainers.image.version"], channel["version"]);
+        assert_eq!(labels["dev.podium.signature"], channel["image"]["signature"]);
+        assert_eq!(channel["image"]["digest"], format!("sha256:{digits}"));
+        assert_eq!(channel["image"]["url"], format!("https://example.com/1.2.3/podium-{tag}.efi"));
+    }
+}
+
+fn bills_have_what_is_linked(out: &Path) {
+    let names = |file: &str| -> Vec<String> {
+        let bill = json(out, &format!("cat podium-1.2.3{file}.cdx.json"));
+        let parts = bill["components"].as_array().expect("components");
+        assert!(parts.iter().all(|it| it["licenses"][0]["expression"].is_string()), "{file}");
+        parts.iter().map(|it| it["name"].as_str().expect("a name").to_owned()).collect()
+    };
+    let (image, metal, program) = (names(""), names("-metal"), names("-linux-amd64"));
+    let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
+    for name in ["podium-node", "openraft", "libseccomp-dev", "libc6-dev", "systemd-boot-efi"] {
+        assert!(has(&image, name), "{name}");
+    }
+    for name in ["proptest", "serde_derive", "cc", "fatfs"] {
+        assert!(!has(&image, name), "{name}");
+    }
+    assert!(has(&program, "fatfs") && !has(&program, "libseccomp-dev"));
+    let is_cloud = |names: &[String]| {
+        names.iter().find(|it| it.starts_with("linux-image-")).map(|it| it.contains("cloud"))
+    };
+    assert_eq!((is_cloud(&image), is_cloud(&metal)), (Some(true), Some(false)));
+}
+
+#[test]
+fn a_bundle_has_the_images_of_its_manifests_and_says_when_it_is_damaged() {
+    let work = tempfile::tempdir().expect("a folder");
+    let (work, out) = (work.path(), work.path().join("bundle"));
+    let prepare = "umoci init --layout source; umoci new --image source:it
+        echo 'spec: {containers: [{image: shop/web:1}]}' >web.yaml";
+    assert!(shell(work, prepare).is_some());
+    let options = bundle::Options {
+        image: built(work, "6.12-cloud-amd64"),
+        program: work.join("web.yaml"),
+        manifests: vec![work.join("web.yaml")],
+        also: vec!["example.com/tool".to_owned()],
+    };
+    let from = |tag: &str| Some(format!("oci:{}:{tag}", work.join("source").display()));
+    let refused = Bundle::make(&options, |_| from("none"), &out).expect_err("no such image");
+    assert!(refused.to_string().contains("example.com/tool") && !out.exists(), "{refused}");
+    Bundle::make(&options, |_| from("it"), &out).unwrap_or_else(|error| panic!("{error:#}"));
+    let whole = "sha256sum --check SHA256SUMS; test -f image/podium-1.2.3.efi
+        skopeo inspect oci:containers:shop/web:1; skopeo inspect oci:containers:example.com/tool:latest";
+    assert!(shell(&out, whole).is_some());
+    let bundle = Bundle::open(&out).expect("whole");
+    assert_eq!(bundle.containers, Some(out.join("containers")));
+    fs::write(bundle.manifests.expect("manifests"), "other").expect("written");
+    let refused = Bundle::open(&out).expect_err("damaged").to_string();
+    assert!(refused.contains("manifests.yaml is not what"), "{refused}");
+}
