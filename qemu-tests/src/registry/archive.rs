@@ -39,7 +39,10 @@ pub struct Name {
 
 impl Name {
     /// Reads a name as a pod's `image`.
-    fn read(text: &str) -> anyhow::Result<Self> {
+    ///
+    /// # Errors
+    /// It has a digest, or is none.
+    pub fn read(text: &str) -> anyhow::Result<Self> {
         ensure!(!text.contains('@'), "{text:?} is a digest, not a name with a tag");
         let (path, tag) = match text.rsplit_once(':') {
             Some((path, tag)) if !tag.contains('/') => (path, tag),

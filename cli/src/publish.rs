@@ -1,0 +1,154 @@
+//! `podium release` and `podium bundle`: folders for others, of images that are built and of this very program.
+
+use std::env::{self, current_exe};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::{Args, CommandFactory as _};
+use clap_complete::Shell;
+use podium_image::built::Built;
+use podium_image::sign::{SigningKey, new_key};
+use podium_image::{bundle, publish};
+use podium_qemu_tests::boot::{MANIFEST, OsImage};
+use podium_qemu_tests::registry::archive::{self, Name};
+use serde_json::json;
+
+use crate::exit::Exit;
+use crate::{Arguments, output, progress};
+
+/// The key's file, or the key itself, as CI systems hand secrets over.
+const KEY: &str = "PODIUM_RELEASE_KEY";
+/// Where shells look, below `/usr/local`.
+const COMPLETIONS: [(Shell, &str); 3] = [
+    (Shell::Bash, "share/bash-completion/completions/podium"),
+    (Shell::Fish, "share/fish/vendor_completions.d/podium.fish"),
+    (Shell::Zsh, "share/zsh/site-functions/_podium"),
+];
+
+/// What a release is made of.
+#[derive(Debug, Args)]
+pub(crate) struct Release {
+    /// A folder that does not exist yet.
+    out: PathBuf,
+    /// An image's folder, once for each kind of hardware; `image` in the folder of `--dir` if left out.
+    #[arg(long, value_name = "FOLDER")]
+    image: Vec<PathBuf>,
+    /// The checkout that they were built from.
+    #[arg(long, default_value = ".", value_name = "FOLDER")]
+    project: PathBuf,
+    /// Where the folder will be on the web; with it, there is a file for the channel of clusters.
+    #[arg(long)]
+    url: Option<String>,
+    /// Sign with a key that nobody keeps, instead of the one that `PODIUM_RELEASE_KEY` holds or names. For trying only.
+    #[arg(long)]
+    throw_away_key: bool,
+}
+
+/// What goes into a bundle.
+#[derive(Debug, Args)]
+pub(crate) struct Bundle {
+    /// A folder that does not exist yet.
+    out: PathBuf,
+    /// A file with manifests: it goes along, and so do the images of its pods; may be given more than once.
+    #[arg(long, value_name = "FILE")]
+    apply: Vec<PathBuf>,
+    /// One more image, which no pod in them names; may be given more than once.
+    #[arg(long, value_name = "IMAGE")]
+    also: Vec<String>,
+    /// A file as `docker save` writes it: images that it has are taken from there, not from their registry; may be given more than once.
+    #[arg(long, value_name = "ARCHIVE")]
+    from: Vec<PathBuf>,
+    /// The folder of the operating system's image; `image` in the folder of `--dir` if left out.
+    #[arg(long, value_name = "FOLDER")]
+    image: Option<PathBuf>,
+}
+
+pub(crate) fn release(dir: &Path, options: Release) -> anyhow::Result<()> {
+    let Release { out, mut image, project, url, throw_away_key } = options;
+    let key =
+        SigningKey::read(&if throw_away_key { new_key()? } else { kept_key()? }).context(KEY)?;
+    if image.is_empty() {
+        image.push(dir.join("image"));
+    }
+    let (public, programs) = (key.public(), tempfile::tempdir()?);
+    install(programs.path(), &project)?;
+    let options = publish::Options {
+        project,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        images: image.iter().map(|folder| built(folder)).collect::<anyhow::Result<_>>()?,
+        programs: programs.path().to_owned(),
+        key,
+        is_thrown_away: throw_away_key,
+        url,
+    };
+    let sums = progress::during("making the release", || publish::release(&options, &out))?;
+    let last = match throw_away_key {
+        true => "Its key is thrown away: the signatures prove nothing.".to_owned(),
+        false => format!("cluster.upgradeKeys: [\"{public}\"]"),
+    };
+    let folder = out.display().to_string();
+    output::tell(&json!({"folder": folder, "key": public}), format!("{folder}:\n{sums}\n{last}"))
+}
+
+pub(crate) fn bundle(dir: &Path, options: Bundle) -> anyhow::Result<()> {
+    let Bundle { out, apply, also, from, image } = options;
+    let mut archived = Vec::new();
+    for file in from {
+        archived.extend(archive::images(&std::path::absolute(file)?)?);
+    }
+    let local = |name: &str| {
+        let name = Name::read(name).ok()?;
+        archived.iter().find(|it| it.name == name).map(|it| it.source.clone())
+    };
+    let image = built(&image.unwrap_or_else(|| dir.join("image")))?;
+    let options = bundle::Options { image, program: current_exe()?, manifests: apply, also };
+    let named = progress::during("gathering", || bundle::Bundle::make(&options, local, &out))?;
+    for name in &named.always_pulled {
+        progress::note(format!(
+            "podium: note: a pod asks the registry of {name} even so: give it `imagePullPolicy: IfNotPresent`"
+        ));
+    }
+    let folder = out.display().to_string();
+    let images: String = named.images.iter().map(|name| format!("{name}\n")).collect();
+    let words = format!("{images}\n  podium up --bundle {folder}\n  podium load {folder}");
+    output::tell(&json!({"folder": folder, "images": named.images}), words)
+}
+
+fn kept_key() -> anyhow::Result<String> {
+    match env::var(KEY).unwrap_or_default() {
+        none if none.is_empty() => Err(Exit::Usage.because(format!(
+            "a release is signed: {KEY} holds a key of `podium image key`, or names its file; to try it without one, --throw-away-key"
+        ))),
+        pem if pem.contains("-----BEGIN") => Ok(pem),
+        // Without its value, which may be a key in another form.
+        file => fs::read_to_string(file).with_context(|| format!("{KEY} is no PEM, and no file")),
+    }
+}
+
+/// This program with its pages, as below `/usr/local`.
+fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
+    let place = |name: &str| -> anyhow::Result<PathBuf> {
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().unwrap_or(root))?;
+        Ok(path)
+    };
+    fs::copy(current_exe()?, place("bin/podium")?)?;
+    let licence = project.join("LICENSE");
+    fs::copy(&licence, place("share/doc/podium/LICENSE")?)
+        .with_context(|| format!("{}: --project names Podium's checkout", licence.display()))?;
+    for (shell, name) in COMPLETIONS {
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut Arguments::command(), "podium", &mut script);
+        fs::write(place(name)?, script)?;
+    }
+    let pages = root.join("share/man/man1");
+    fs::create_dir_all(&pages)?;
+    Ok(clap_mangen::generate_to(Arguments::command(), pages)?)
+}
+
+fn built(folder: &Path) -> anyhow::Result<Built> {
+    let image = OsImage::open(folder)?;
+    let rest = vec![image.kernel(), image.initramfs(), folder.join(MANIFEST)];
+    Ok(Built { uki: image.uki(), disk: image.disk(), rest })
+}

@@ -1,0 +1,58 @@
+//! What comes to machines, and to people, without a registry.
+
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use podium_qemu_tests::debian;
+use podium_qemu_tests::registry::content;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, image, podium, refused};
+use serde_json::{Value, json};
+
+pub(crate) const SCENARIOS: [Scenario; 2] = [
+    ("a loaded image runs on all machines without a registry", a_loaded_image_runs_everywhere),
+    ("a release of this image is believed, and has a podium that runs", a_release_is_whole),
+];
+
+fn a_loaded_image_runs_everywhere(rig: &mut Rig) -> anyhow::Result<()> {
+    const IMAGE: &str = "nowhere.invalid/loaded:1";
+    let (label, file) = (getrandom::u64()?.to_string(), tempfile::NamedTempFile::new()?);
+    let path = file.path().display().to_string();
+    std::fs::write(&path, "something else")?;
+    refused(rig.podium(&["load", &path]), "n3: it is no tar archive")?;
+    let image = content::labelled(&rig.cluster.layout().cache(), "loaded", &label)?;
+    image.write_archive(IMAGE, file.path())?;
+    rig.podium(&["load", &path])?;
+    let loaded: Value = serde_json::from_str(&rig.podium(&["load", "--output", "json"])?)?;
+    ensure!(loaded["images"][0]["name"] == IMAGE, "{loaded}");
+    ensure!(loaded["images"][0]["machines"] == json!(["n1", "n2", "n3"]), "{loaded}");
+    let pod = |node: &str| {
+        let command = ["grep", "-x", &label, "/etc/label"];
+        let container =
+            json!({"name": "it", "image": IMAGE, "imagePullPolicy": "Never", "command": command});
+        let spec = json!({"nodeName": node, "restartPolicy": "Never", "containers": [container]});
+        let metadata = json!({"name": format!("loaded-{node}"), "labels": {"app": "loaded"}});
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}).to_string()
+    };
+    rig.apply(&["n1", "n2", "n3"].map(pod).concat())?;
+    let succeeded = "--for=jsonpath={.status.phase}=Succeeded";
+    rig.kubectl.run(&["wait", succeeded, "pod", "-l", "app=loaded", POD_LIMIT])?;
+    rig.kubectl.run(&["delete", "pod", "-l", "app=loaded"])?;
+    rig.podium(&["unload", IMAGE])?;
+    refused(rig.podium(&["unload", IMAGE]), "is not loaded").map(drop)
+}
+
+fn a_release_is_whole(_: &mut Rig) -> anyhow::Result<()> {
+    let (work, image) = (tempfile::tempdir()?, image()?.display().to_string());
+    let out = work.path().join("release").display().to_string();
+    podium(&["release", &out, "--image", &image, "--throw-away-key"])?;
+    let lines = "
+        openssl pkeyutl -verify -pubin -inkey THROW-AWAY-KEY.pub -rawin -in SHA256SUMS -sigfile SHA256SUMS.sig
+        sha256sum --check --quiet SHA256SUMS
+        cmp podium-*.efi \"$0\"/podium-*.efi
+        tar -xzf podium-*-linux-amd64.tar.gz -C ..; tar -xzf podium-*-image.tar.gz -C ..
+        test -s ../share/man/man1/podium-load.1; test -s ../share/bash-completion/completions/podium
+        ../bin/podium image iso ../again.iso --image ../image; cmp podium-*.iso ../again.iso";
+    let mut shell = Command::new("sh");
+    shell.args(["-exc", lines, &image]).current_dir(&out);
+    debian::run(shell).context("what a user does with a release").map(drop)
+}
