@@ -55,7 +55,7 @@ pub use priority::Priority;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
 pub use trust_bundles::TrustBundles;
-pub use webhooks::{WebhookConditions, Webhooks};
+pub use webhooks::{WebhookCalls, WebhookConditions, Webhooks};
 
 /// What is being done to the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

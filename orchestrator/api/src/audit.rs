@@ -11,7 +11,7 @@
 //! Invariants: no request waits for a sink; what a sink does not take in time is dropped, counted and said. No token that the API
 //! gives or is shown, and no machine's config, is in an event. Strangers make few events, so they cannot wash others out.
 //!
-//! Deliberately elsewhere: what a path asks for, and following an answer to its end (`http::audited`).
+//! Deliberately elsewhere: what a path asks for (`http::asked`), and following an answer to its end (`http::audited`).
 
 mod delivery;
 pub mod files;
@@ -34,13 +34,13 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::callbacks::Callee;
+use crate::http::asked::Asked;
 use crate::memory::Memory;
 use crate::pipeline::Pipeline;
 
 use policy::Policy;
 use queue::{Queue, Sink};
 
-pub(crate) use policy::{Asked, Object};
 pub(crate) use witness::{Origin, Witness};
 
 /// Of strangers' requests one in this time is written down: days of that fit the files that are kept by default.
@@ -99,15 +99,14 @@ impl Auditor {
         let _ = self.folder.set(folder);
     }
 
-    /// Begins to follow a request, if the policy wants that. `asked` is only called where there is a policy.
+    /// Begins to follow a request, if the policy wants that.
     pub(crate) fn witness(
         self: &Arc<Self>,
         origin: &Origin<'_>,
-        asked: impl FnOnce() -> Asked,
+        asked: &Asked,
     ) -> Option<Box<Witness>> {
         let setup = self.setup()?;
-        let asked = asked();
-        let verdict = setup.policy.verdict(origin.user, &asked)?;
+        let verdict = setup.policy.verdict(origin.user, asked)?;
         let left_out = match origin.is_stranger() {
             true => {
                 let now = self.pipeline.now().monotonic;
@@ -115,7 +114,7 @@ impl Auditor {
             }
             false => 0,
         };
-        let witness = Witness::begin((Arc::clone(self), setup), origin, &asked, verdict, left_out);
+        let witness = Witness::begin((Arc::clone(self), setup), origin, asked, verdict, left_out);
         Some(Box::new(witness))
     }
 

@@ -8,6 +8,7 @@
 //! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::callbacks`]).
 
 mod answer;
+mod calls;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,8 @@ use crate::memory::Memory;
 use crate::patch::steps::{self, FailedTest};
 use crate::status::Status;
 use answer::{Question, Verdict};
+
+pub use calls::WebhookCalls;
 
 const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
 const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
@@ -183,8 +186,11 @@ impl Webhook {
         review: Review<'_>,
         seen: &Seen,
     ) -> Result<Option<json_patch::Patch>, Status> {
-        let name = &self.name;
-        match self.call(review, seen).await {
+        let (name, began) = (&self.name, review.pipeline.now().monotonic);
+        let called = self.call(review, seen).await;
+        let time = review.pipeline.now().monotonic.saturating_sub(began);
+        review.pipeline.outside().webhook_calls.note(self, review.operation, &called, time);
+        match called {
             Ok(Verdict { warnings, annotations, outcome }) => {
                 for (key, value) in annotations {
                     review.annotate(&key, &value);

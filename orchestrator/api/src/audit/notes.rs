@@ -111,7 +111,7 @@ impl Notes {
 }
 
 /// At most so many bytes of a text.
-pub(super) fn cut(text: &str, bytes: usize) -> &str {
+pub(crate) fn cut(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
 

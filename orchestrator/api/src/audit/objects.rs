@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::policy::{Object, Verdict};
+use super::policy::Verdict;
+use crate::http::asked::Object;
 
 /// A larger object is left out: a few of them would fill a queue.
 pub(super) const OBJECT_BYTES: usize = 256 * 1024;

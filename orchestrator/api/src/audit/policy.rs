@@ -3,32 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::auth::User;
-
-/// What a request asks for, by its method and path alone: also if there is no such thing.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
-    /// As roles spell it.
-    pub(crate) verb: String,
-    pub(crate) path: String,
-    /// `None` if the path is of no resource.
-    pub(crate) object: Option<Object>,
-}
-
-/// What a path of a resource names. What it does not name is empty.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Object {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) api_group: String,
-    pub(crate) api_version: String,
-    pub(crate) resource: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) subresource: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) namespace: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) name: String,
-}
+use crate::http::asked::{Asked, Object};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Level {

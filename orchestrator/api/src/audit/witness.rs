@@ -15,10 +15,11 @@ use serde_json::{Map, Value, json};
 
 use super::notes::{self, Notes, cut};
 use super::objects::{OBJECT_BYTES, Objects, is_secret};
-use super::policy::{Asked, Level, Stage, Verdict};
+use super::policy::{Level, Stage, Verdict};
 use super::queue::{Sink, line};
 use super::{Auditor, Setup};
 use crate::auth::User;
+use crate::http::asked::Asked;
 use crate::pipeline::review::user_info;
 use crate::seams::{self, Ids as _, SystemIds};
 
@@ -28,8 +29,6 @@ const TEXT_BYTES: usize = 256;
 const URI_BYTES: usize = 128 * 1024;
 /// Of all else, and of an exec that is not carried out: padding would push what others have done out of the log.
 const SHORT_URI_BYTES: usize = 1024;
-/// Parts of objects whose answers go on, and are no objects.
-const STREAMS: [&str; 6] = ["attach", "audit", "exec", "log", "portforward", "proxy"];
 /// What proxies say of a client that has gone before its answer.
 const GONE: u16 = 499;
 
@@ -100,8 +99,7 @@ impl Witness {
         left_out: u64,
     ) -> Self {
         let object = asked.object.as_ref();
-        let goes_on =
-            asked.verb == "watch" || object.is_some_and(|it| STREAMS.contains(&&*it.subresource));
+        let goes_on = asked.goes_on();
         let has_objects = verdict.level >= Level::Request && !goes_on && !origin.is_stranger();
         let objects = object.filter(|_| has_objects).and_then(|it| Objects::of(it, &verdict));
         let mut notes = Notes { objects, ..Notes::default() };

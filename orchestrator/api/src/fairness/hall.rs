@@ -142,6 +142,12 @@ impl Hall {
         self.waiting.len()
     }
 
+    /// Of each level: the seats that are its own, those that it uses, and how many wait.
+    pub(crate) fn levels(&self) -> Vec<(Arc<str>, [u64; 3])> {
+        let numbers = |level: &Level| [level.nominal, level.used, level.waiting as u64];
+        self.levels.iter().map(|(name, level)| (Arc::clone(name), numbers(level))).collect()
+    }
+
     /// Those who have got their seats since this was asked last.
     pub(crate) fn called(&mut self) -> impl Iterator<Item = Ticket> {
         self.called.drain(..)

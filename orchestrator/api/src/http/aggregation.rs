@@ -13,7 +13,7 @@
 //!
 //! The headers and the ConfigMap are Kubernetes' ("Configure the Aggregation Layer").
 
-mod asked;
+mod ambiguity;
 mod attend;
 mod availability;
 mod catalogue;

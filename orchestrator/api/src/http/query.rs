@@ -30,7 +30,8 @@ impl Query {
 
     /// `true`, `1`, or the bare name; `false` and `0` are false like no name at all.
     pub(super) fn flag(&self, name: &str) -> bool {
-        self.all(name).next().is_some_and(|value| !matches!(value, "false" | "False" | "0"))
+        let is_yes = |value: &str| value != "0" && !value.eq_ignore_ascii_case("false");
+        self.all(name).next().is_some_and(is_yes)
     }
 
     /// A number.

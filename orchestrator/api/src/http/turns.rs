@@ -25,21 +25,26 @@ use http::HeaderValue;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use podium_store::View;
+use podium_telemetry::Page;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use super::Context;
-use super::limits::{Seating, UNSENT_BYTES};
-use super::reply::{Body, Reply};
-use super::route::Route;
 use crate::fairness::{Claim, Entry, Hall, Policy, Schema, Ticket};
 use crate::memory::Memory;
 use crate::status::Status;
 
-mod asked;
+use super::Context;
+use super::connection::limits::{Seating, UNSENT_BYTES};
+use super::reply::{Body, Reply};
+use super::route::Route;
+
+mod claim;
+mod counts;
+
+use counts::Counts;
 
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
@@ -59,6 +64,7 @@ struct Desk {
     seating: Seating,
     origin: Instant,
     books: Mutex<Books>,
+    counts: Counts,
 }
 
 struct Books {
@@ -95,7 +101,7 @@ impl Turns {
             policy: Memory::default(),
             prefixes: kinds.map(|kind| ObjectKey::prefix(&kind, None)),
             flows: RandomState::new(),
-            desk: Arc::new(Desk { seating, origin: Instant::now(), books }),
+            desk: Arc::new(Desk { seating, origin: Instant::now(), books, counts: Counts::new() }),
         }
     }
 
@@ -104,9 +110,14 @@ impl Turns {
         self.desk.with(|books, _| books.hall.waiting())
     }
 
+    /// Writes the metrics of all levels.
+    pub(super) fn write(&self, page: &mut Page) {
+        self.desk.counts.write(page, &self.desk.with(|books, _| books.hall.levels()));
+    }
+
     /// Finds the schema of a request, and what it claims there.
     pub(super) fn of(&self, context: &Context<'_>, route: &Route, state: &View) -> Turn {
-        let Some(asked) = asked::of(context, route) else { return Turn::default() };
+        let Some(asked) = claim::of(context, route) else { return Turn::default() };
         let records = || self.prefixes.iter().flat_map(|prefix| state.range(prefix));
         let policy = self.policy.recall("", records, Policy::read);
         let Some(schema) = policy.classify(asked) else { return Turn::default() };
@@ -125,7 +136,7 @@ impl Turns {
         });
         let flow = self.flows.hash_one((name, schema.distinguisher(asked)));
         let width =
-            asked::width(context, route, asked.verb, state, self.desk.seating.seats / 2 + 1);
+            claim::width(context, route, asked.verb, state, self.desk.seating.seats / 2 + 1);
         let claim = Claim { ticket, level: Arc::clone(level), flow, width };
         Turn { uids, seat: Some(Seat { desk: Arc::clone(&self.desk), claim }) }
     }
@@ -149,13 +160,17 @@ impl Turn {
     /// 429 if its queue is full, or it has waited too long.
     pub(super) async fn begin(&self) -> Result<(), Status> {
         let Some(seat) = &self.seat else { return Ok(()) };
-        let why = match timeout(seat.desk.seating.wait, seat.take(true)).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => "has no room for it",
-            Err(_) => "has kept it waiting for too long",
+        let (level, counts, came) = (&seat.claim.level, &seat.desk.counts, Instant::now());
+        let (reason, why) = match timeout(seat.desk.seating.wait, seat.take(true)).await {
+            Ok(true) => {
+                counts.began(level, came.elapsed());
+                return Ok(());
+            }
+            Ok(false) => ("queue-full", "has no room for it"),
+            Err(_) => ("time-out", "has kept it waiting for too long"),
         };
         seat.leave();
-        let level = &seat.claim.level;
+        counts.refused(level, reason);
         let message = format!(
             "Too many requests, please try again later: the priority level {level:?} {why}"
         );

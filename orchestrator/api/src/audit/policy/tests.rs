@@ -1,6 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::http::asked::Reader;
 
 /// `get /version`, or `get GROUP RESOURCE SUBRESOURCE NAMESPACE NAME` with a dash for what is empty.
 fn asked(text: &str) -> Asked {
@@ -9,12 +10,12 @@ fn asked(text: &str) -> Asked {
     let mut next = || words.next().expect("a word");
     let (verb, first) = (next(), next());
     if first.starts_with('/') {
-        return Asked { verb, path: first, object: None };
+        return Asked { verb, path: first, object: None, reader: Reader::This };
     }
     let (resource, subresource, namespace, name) = (next(), next(), next(), next());
     let object =
         Object { api_group: first, resource, subresource, namespace, name, ..Object::default() };
-    Asked { verb, path: "/api/…".to_owned(), object: Some(object) }
+    Asked { verb, path: String::new(), object: Some(object), reader: Reader::This }
 }
 
 fn policy(policy: Value) -> Policy {

@@ -15,14 +15,15 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::timeout;
 
-use super::asked::Asked;
-use super::{Aggregator, Registration, identity};
 use crate::auth::{MASTERS, Subject, User};
 use crate::callbacks::{Call, CallError, Manners, Patience, Place};
-use crate::http::proxy::exchange::{self, Way};
+use crate::http::asked::{Asked, Object};
+use crate::http::streams::proxy::exchange::{self, Way};
 use crate::http::{Context, Reply, Server, receive};
 use crate::status::Status;
 use crate::streams::{Connection, Reader};
+
+use super::{Aggregator, Registration, ambiguity, identity};
 
 /// Each request that is passed on has one. With those to webhooks they are fewer than a machine takes from another, so the store
 /// keeps its own.
@@ -56,7 +57,7 @@ impl Connections {
     }
 
     fn take(&self, user: &User, asked: &Asked) -> Result<Share<String>, Status> {
-        let class = match asked.resource.is_empty() {
+        let class = match asked.object.is_none() {
             _ if user.is_in(MASTERS) => &self.of_administrators,
             true => &self.of_documents,
             false => &self.usual,
@@ -73,10 +74,11 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let reached = async {
-            let asked = Asked::parse(context.method, context.path, &context.query)?;
-            aggregator.authorize(context, server, &asked).await?;
-            let limit = if asked.resource.is_empty() { PATIENCE } else { ANSWER_LIMIT };
-            let place = aggregator.connections.take(context.user, &asked)?;
+            let asked = context.asked;
+            ambiguity::refuse(context.method, context.path, asked)?;
+            aggregator.authorize(context, server).await?;
+            let limit = if asked.object.is_none() { PATIENCE } else { ANSWER_LIMIT };
+            let place = aggregator.connections.take(context.user, asked)?;
             Ok((aggregator.connect(server, place).await?, limit))
         };
         let (connection, limit) = match reached.await {
@@ -102,15 +104,11 @@ impl Server {
 }
 
 impl Aggregator {
-    async fn authorize(
-        &self,
-        context: &Context<'_>,
-        server: &Registration,
-        Asked { verb, resource, subresource, namespace, name }: &Asked,
-    ) -> Result<(), Status> {
-        if resource.is_empty() {
+    async fn authorize(&self, context: &Context<'_>, server: &Registration) -> Result<(), Status> {
+        let Asked { verb, object, .. } = context.asked;
+        let Some(Object { resource, subresource, namespace, name, .. }) = object else {
             return self.pipeline.authorize(context.user, verb, Subject::Path(context.path)).await;
-        }
+        };
         let resource = &self.pipeline.resource_of(&server.group, resource);
         let subject = Subject::Object { resource, subresource, namespace, name };
         self.pipeline.authorize(context.user, verb, subject).await

@@ -1,0 +1,52 @@
+//! Requests that another server could read differently than this one has ([`crate::http::asked`]) are not passed on.
+
+use http::Method;
+
+use crate::http::asked::Asked;
+use crate::http::query::decode;
+use crate::status::Status;
+
+pub(super) fn refuse(method: &Method, path: &str, asked: &Asked) -> Result<(), Status> {
+    if path.to_ascii_lowercase().contains("%2f") {
+        return Err(Status::bad_request("no part of the path may have a '/' in it"));
+    }
+    let path = decode(path, false);
+    let mut parts = path.strip_suffix('/').unwrap_or(&path).split('/').skip(1);
+    if parts.any(|part| matches!(part, "" | "." | "..")) {
+        return Err(Status::bad_request("no part of the path may be empty, '.' or '..'"));
+    }
+    match *method {
+        Method::GET | Method::HEAD => Ok(()),
+        Method::POST | Method::PUT | Method::PATCH | Method::DELETE if asked.object.is_some() => {
+            Ok(())
+        }
+        _ => Err(Status::method_not_allowed_on_path()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::asked::Reader;
+
+    fn code(method: &str, path: &str) -> Option<u16> {
+        let (method, path) = (method.parse().expect("a method"), format!("/apis/g/v{path}"));
+        let asked = Asked::of(&method, &path.parse().expect("a URI"), Reader::Another);
+        refuse(&method, &path, &asked).err().map(|status| status.code)
+    }
+
+    #[test]
+    fn what_could_lead_elsewhere_is_refused() {
+        for path in [
+            "/namespaces/a/fish/f/../../../b/fish",
+            "/fish/%2e%2e/x",
+            "//fish",
+            "/fish%2Ff",
+            "/./fish",
+        ] {
+            assert_eq!(code("GET", path), Some(400), "{path}");
+        }
+        assert_eq!([code("POST", "/"), code("TRACE", "/fish")], [Some(405); 2]);
+        assert_eq!([code("GET", "/"), code("POST", "/fish/")], [None; 2]);
+    }
+}

@@ -1,0 +1,191 @@
+//! Pods and containers, by the names of cAdvisor (the kernel's `admin-guide/cgroup-v2`). Blocks.
+//!
+//! As with a kubelet, a pod's own group has no `container` and no `image`, and its links are told with the container `POD`.
+
+use std::collections::BTreeMap;
+use std::fs::read_to_string;
+use std::path::{Path, PathBuf};
+
+use crate::Page;
+use crate::machine::{links, named, numbers};
+
+/// The control group of a pod, or of a container that runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Group {
+    /// Its folder.
+    pub path: PathBuf,
+    /// Of its pod.
+    pub namespace: String,
+    /// Its pod's name.
+    pub pod: String,
+    /// Empty for a pod.
+    pub container: String,
+    /// Empty for a pod.
+    pub image: String,
+    /// Of a pod that has a network of its own: the folder of one of its processes in `/proc`.
+    pub process: Option<PathBuf>,
+}
+
+/// The files of one group.
+struct Files(BTreeMap<&'static str, String>);
+
+const FILES: [&str; 8] = [
+    "cpu.max",
+    "cpu.stat",
+    "io.stat",
+    "memory.current",
+    "memory.events",
+    "memory.max",
+    "memory.stat",
+    "pids.current",
+];
+
+/// The name behind `container_`, and where the value is. Counters end with `_total`.
+type Family = (&'static str, fn(&Files) -> Option<f64>, &'static str);
+
+#[rustfmt::skip]
+const FAMILIES: [Family; 17] = [
+    ("cpu_usage_seconds_total", |it| Some(it.named("cpu.stat", "usage_usec")? / 1e6), "Processor time."),
+    ("cpu_cfs_periods_total", |it| it.named("cpu.stat", "nr_periods"), "Periods in which it has run under a limit."),
+    ("cpu_cfs_throttled_periods_total", |it| it.named("cpu.stat", "nr_throttled"), "Those in which it was held back."),
+    ("cpu_cfs_throttled_seconds_total", |it| Some(it.named("cpu.stat", "throttled_usec")? / 1e6), "For how long."),
+    ("spec_cpu_quota", |it| it.first("cpu.max"), "Microseconds that it may use in a period."),
+    ("spec_cpu_period", |it| numbers(it.0.get("cpu.max")?.split_once(' ')?.1).next(), "Microseconds of a period."),
+    ("memory_usage_bytes", |it| it.first("memory.current"), "Its memory, with all caches."),
+    ("memory_working_set_bytes", Files::working_set, "The same without files that were not used lately."),
+    ("memory_rss", |it| it.named("memory.stat", "anon"), "Bytes that are of no file."),
+    ("memory_cache", |it| it.named("memory.stat", "file"), "Bytes of files."),
+    ("spec_memory_limit_bytes", |it| Some(it.first("memory.max").unwrap_or_default()), "Its limit; 0 if it has none."),
+    ("oom_events_total", |it| it.named("memory.events", "oom_kill"), "Processes that were killed for memory."),
+    ("threads", |it| it.first("pids.current"), "Its processes and threads."),
+    ("fs_reads_total", |it| it.of_disks("rios="), "Reads of all disks."),
+    ("fs_reads_bytes_total", |it| it.of_disks("rbytes="), "What it has read of them."),
+    ("fs_writes_total", |it| it.of_disks("wios="), "Writes to all disks."),
+    ("fs_writes_bytes_total", |it| it.of_disks("wbytes="), "What it has written to them."),
+];
+
+/// The name behind `container_network_receive_` and `transmit_`, in the order of their columns.
+const OF_LINKS: [&str; 4] = ["bytes", "packets", "errors", "packets_dropped"];
+
+/// Writes `container_*` of those groups that are there. `root` is where cgroup2 is mounted.
+pub fn write(page: &mut Page, root: &Path, groups: &[Group]) {
+    let read = |group: &Group| {
+        let files = Files::read(&group.path)?;
+        let id = Path::new("/").join(group.path.strip_prefix(root).ok()?);
+        Some((id.display().to_string(), FAMILIES.map(|(_, value, _)| value(&files))))
+    };
+    let all: Vec<_> = groups.iter().filter_map(|group| Some((group, read(group)?))).collect();
+    for (place, (name, _, help)) in FAMILIES.into_iter().enumerate() {
+        let name = format!("container_{name}");
+        let page = if name.ends_with("_total") {
+            page.counter(&name, help)
+        } else {
+            page.gauge(&name, help)
+        };
+        for (Group { namespace, pod, container, image, .. }, (id, values)) in &all {
+            let names = ["container", "id", "image", "namespace", "pod"];
+            let texts = [container, id, image, namespace, pod].map(String::as_str);
+            let labels: Vec<_> = names.into_iter().zip(texts).collect();
+            if let Some(value) = values[place] {
+                page.value(&labels, value);
+            }
+        }
+    }
+    network(page, groups);
+}
+
+fn network(page: &mut Page, groups: &[Group]) {
+    let mut all = Vec::new();
+    for group in groups {
+        let text = group.process.as_ref().and_then(|it| read_to_string(it.join("net/dev")).ok());
+        let text = text.unwrap_or_default();
+        // Who may make links in its pod may make any number of them.
+        let own = links(&text).into_iter().filter(|(name, _)| *name != "lo").take(8);
+        all.extend(own.map(|(name, columns)| (group, name.to_owned(), columns)));
+    }
+    for (way, first) in [("receive", 0), ("transmit", 8)] {
+        for (column, what) in (first..).zip(OF_LINKS) {
+            page.counter(&format!("container_network_{way}_{what}_total"), "Of a pod's link.");
+            for (group, link, columns) in &all {
+                let labels = [
+                    ("container", "POD"),
+                    ("interface", link.as_str()),
+                    ("namespace", group.namespace.as_str()),
+                    ("pod", group.pod.as_str()),
+                ];
+                if let Some(value) = columns.get(column) {
+                    page.value(&labels, *value);
+                }
+            }
+        }
+    }
+}
+
+impl Files {
+    /// `None` if the group is gone.
+    fn read(group: &Path) -> Option<Self> {
+        let read = |file| Some((file, read_to_string(group.join(file)).ok()?));
+        let files: BTreeMap<_, _> = FILES.into_iter().filter_map(read).collect();
+        files.contains_key("cpu.stat").then_some(Self(files))
+    }
+
+    fn first(&self, file: &str) -> Option<f64> {
+        numbers(self.0.get(file)?).next()
+    }
+
+    fn named(&self, file: &str, word: &str) -> Option<f64> {
+        named(self.0.get(file)?, word)
+    }
+
+    fn working_set(&self) -> Option<f64> {
+        Some((self.first("memory.current")? - self.named("memory.stat", "inactive_file")?).max(0.0))
+    }
+
+    fn of_disks(&self, field: &str) -> Option<f64> {
+        let words = self.0.get("io.stat")?.split_whitespace();
+        let each = words.filter_map(|word| word.strip_prefix(field)?.parse::<u64>().ok());
+        Some(each.sum::<u64>() as f64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_is_told_with_its_pod_and_one_that_is_gone_not_at_all() {
+        let root = tempfile::tempdir().expect("a folder");
+        let path = root.path().join("p/c");
+        std::fs::create_dir_all(path.join("net")).expect("a folder");
+        for (file, text) in [
+            ("cpu.stat", "usage_usec 1500000\nnr_throttled 3\n"),
+            ("cpu.max", "max 100000\n"),
+            ("memory.current", "170\n"),
+            ("memory.stat", "anon_thp 1\nanon 100\ninactive_file 30\n"),
+            ("io.stat", "8:0 rbytes=5 wbytes=1\n8:16 rbytes=6 wbytes=1\n"),
+            ("net/dev", "lo: 9 9 9 9 0 0 0 0 9 9 9 9\neth0: 1 2 3 4 0 0 0 0 5 6 7 8\n"),
+        ] {
+            std::fs::write(path.join(file), text).expect("a file");
+        }
+        let [namespace, pod, container, image] = ["n", "p", "c", "i"].map(str::to_owned);
+        let group = Group { process: Some(path.clone()), path, namespace, pod, container, image };
+        let gone = Group { path: root.path().join("gone"), ..Group::default() };
+        let mut page = Page::default();
+        write(&mut page, root.path(), &[group, gone]);
+        let text = page.into_text();
+        let own = "{container=\"c\",id=\"/p/c\",image=\"i\",namespace=\"n\",pod=\"p\"}";
+        for line in [
+            format!("container_cpu_usage_seconds_total{own} 1.5"),
+            format!("container_cpu_cfs_throttled_periods_total{own} 3"),
+            format!("container_memory_working_set_bytes{own} 140"),
+            format!("container_memory_rss{own} 100"),
+            format!("container_fs_reads_bytes_total{own} 11"),
+            "container_network_transmit_bytes_total{container=\"POD\",interface=\"eth0\",namespace=\"n\",pod=\"p\"} 5".to_owned(),
+        ] {
+            assert!(text.lines().any(|it| it == line), "{line}:\n{text}");
+        }
+        for left_out in ["gone", "container_spec_cpu_quota{", "\"lo\""] {
+            assert!(!text.contains(left_out), "{left_out}:\n{text}");
+        }
+    }
+}

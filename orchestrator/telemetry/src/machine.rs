@@ -1,0 +1,177 @@
+//! The machine, by the names of node-exporter (proc(5)). What the kernel does not say is left out. Blocks.
+
+mod devices;
+mod file_systems;
+
+use std::fs::read_to_string;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::param::clock_ticks_per_second;
+
+use crate::Page;
+
+pub(crate) use devices::links;
+
+/// The columns of a processor in `stat`.
+const MODES: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
+
+/// File, the word before the number (none: it is the first), and the metric with what it is.
+type Single = (&'static str, &'static str, &'static str, &'static str);
+
+const COUNTERS: [Single; 6] = [
+    ("stat", "ctxt", "node_context_switches_total", "Switches between tasks."),
+    ("stat", "intr", "node_intr_total", "Interrupts."),
+    ("stat", "processes", "node_forks_total", "Processes and threads that were begun."),
+    ("vmstat", "pgfault", "node_vmstat_pgfault", "Page faults."),
+    ("vmstat", "pgmajfault", "node_vmstat_pgmajfault", "Page faults that waited for a disk."),
+    ("vmstat", "oom_kill", "node_vmstat_oom_kill", "Processes that were killed for memory."),
+];
+const GAUGES: [Single; 6] = [
+    ("stat", "btime", "node_boot_time_seconds", "When it booted, since 1970."),
+    ("stat", "procs_running", "node_procs_running", "Tasks that can run."),
+    ("stat", "procs_blocked", "node_procs_blocked", "Tasks that wait for a device."),
+    ("sys/fs/file-nr", "", "node_filefd_allocated", "Open files."),
+    ("sys/net/netfilter/nf_conntrack_count", "", "node_nf_conntrack_entries", "Tracked flows."),
+    ("sys/net/netfilter/nf_conntrack_max", "", "node_nf_conntrack_entries_limit", "Room for them."),
+];
+
+/// Writes `node_*`, of what is mounted at `proc`. `now` is since 1970.
+pub fn write(page: &mut Page, proc: &Path, now: Duration) {
+    let read = |file: &str| read_to_string(proc.join(file)).unwrap_or_default();
+    let stat = read("stat");
+    identity(page, now);
+    processors(page, &stat);
+    memory(page, &read("meminfo"));
+    for (minutes, load) in [1, 5, 15].into_iter().zip(numbers(&read("loadavg"))) {
+        page.gauge(&format!("node_load{minutes}"), "Tasks that run or wait.").value(&[], load);
+    }
+    let single = |file, word: &str| match file {
+        "stat" => named(&stat, word),
+        _ if word.is_empty() => numbers(&read(file)).next(),
+        _ => named(&read(file), word),
+    };
+    for (file, word, name, help) in COUNTERS {
+        if let Some(value) = single(file, word) {
+            page.counter(name, help).value(&[], value);
+        }
+    }
+    for (file, word, name, help) in GAUGES {
+        if let Some(value) = single(file, word) {
+            page.gauge(name, help).value(&[], value);
+        }
+    }
+    for resource in ["cpu", "memory", "io"] {
+        pressure(page, resource, &read(&format!("pressure/{resource}")));
+    }
+    devices::network(page, &read("net/dev"));
+    devices::disks(page, &read("diskstats"));
+    file_systems::write(page, &read("self/mounts"));
+}
+
+/// The first number of the line that begins with this word.
+pub(crate) fn named(text: &str, word: &str) -> Option<f64> {
+    text.lines().find_map(|line| numbers(line.strip_prefix(word)?.strip_prefix(' ')?).next())
+}
+
+/// The numbers that a text begins with.
+pub(crate) fn numbers(text: &str) -> impl Iterator<Item = f64> {
+    text.split_whitespace().map_while(|word| word.parse().ok())
+}
+
+fn identity(page: &mut Page, now: Duration) {
+    let name = rustix::system::uname();
+    let parts = [name.machine(), name.nodename(), name.release(), name.sysname(), name.version()];
+    let parts = parts.map(|part| part.to_str().unwrap_or_default());
+    let names = ["machine", "nodename", "release", "sysname", "version"];
+    let labels: Vec<_> = names.into_iter().zip(parts).collect();
+    page.gauge("node_uname_info", "What the kernel says of itself.").count(&labels, 1);
+    page.gauge("node_time_seconds", "Its clock, since 1970.").value(&[], now.as_secs_f64());
+}
+
+fn processors(page: &mut Page, stat: &str) {
+    page.counter("node_cpu_seconds_total", "What each processor has spent its time on.");
+    let each = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
+    for (cpu, columns) in each.filter(|(cpu, _)| !cpu.is_empty()) {
+        for (mode, ticks) in MODES.into_iter().zip(numbers(columns)) {
+            page.value(&[("cpu", cpu), ("mode", mode)], ticks / clock_ticks_per_second() as f64);
+        }
+    }
+}
+
+fn memory(page: &mut Page, meminfo: &str) {
+    for (name, rest) in meminfo.lines().filter_map(|line| line.split_once(':')) {
+        let Some(number) = numbers(rest).next() else { continue };
+        let (unit, factor) = if rest.ends_with("kB") { ("_bytes", 1024.0) } else { ("", 1.0) };
+        let metric = format!("node_memory_{}{unit}", name.replace('(', "_").replace(')', ""));
+        page.gauge(&metric, &format!("{name} of meminfo.")).value(&[], number * factor);
+    }
+}
+
+fn pressure(page: &mut Page, resource: &str, text: &str) {
+    for (who, how) in [("some", "waiting"), ("full", "stalled")] {
+        let line = text.lines().find(|line| line.starts_with(who));
+        if let Some(micros) = line.and_then(|it| numbers(it.split_once("total=")?.1).next()) {
+            let name = format!("node_pressure_{resource}_{how}_seconds_total");
+            page.counter(&name, "For how long tasks have waited for it.").value(&[], micros / 1e6);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernels_files_are_told_in_seconds_and_bytes() {
+        let proc = tempfile::tempdir().expect("a folder");
+        let state = proc.path().display();
+        for (file, text) in [
+            ("stat", "cpu  9 9 9 9\ncpu0 150 0 20 300 0 0 0 0 0 0\nbtime 1700000000\n"),
+            ("meminfo", "MemTotal:  2 kB\nActive(anon):  1 kB\nHugePages_Total:  3\n"),
+            ("loadavg", "0.50 0.25 0.10 1/99 7\n"),
+            ("pressure/io", "some avg10=0.00 total=2500000\nfull avg10=0.00 total=1\n"),
+            ("net/dev", "Inter-|\n face |\n  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n"),
+            (
+                "diskstats",
+                " 254 0 vda 1 0 4 1500 2 0 8 0 0 250 0\n 7 0 loop0 1 0 4 0 0 0 0 0 0 0 0\n",
+            ),
+            (
+                "self/mounts",
+                &format!(
+                    "/dev/vda2 {state} ext4 rw 0 0\n/dev/vda2 / ext4 ro 0 0\nproc /proc proc rw 0 0\n"
+                ),
+            ),
+        ] {
+            let file = proc.path().join(file);
+            std::fs::create_dir_all(file.parent().expect("a folder")).expect("a folder");
+            std::fs::write(file, text).expect("a file");
+        }
+        let mut page = Page::default();
+        write(&mut page, proc.path(), Duration::from_secs(5));
+        let text = page.into_text();
+        for line in [
+            "node_cpu_seconds_total{cpu=\"0\",mode=\"user\"} 1.5",
+            "node_boot_time_seconds 1700000000",
+            "node_memory_MemTotal_bytes 2048",
+            "node_memory_Active_anon_bytes 1024",
+            "node_memory_HugePages_Total 3",
+            "node_load15 0.1",
+            "node_pressure_io_waiting_seconds_total 2.5",
+            "node_network_receive_drop_total{device=\"eth0\"} 4",
+            "node_network_transmit_bytes_total{device=\"eth0\"} 5",
+            "node_disk_written_bytes_total{device=\"vda\"} 4096",
+            "node_disk_io_time_seconds_total{device=\"vda\"} 0.25",
+            &format!(
+                "node_filesystem_readonly{{device=\"/dev/vda2\",fstype=\"ext4\",mountpoint=\"{state}\"}} 0"
+            ),
+        ] {
+            assert!(text.lines().any(|it| it == line), "{line}:\n{text}");
+        }
+        for left_out in
+            ["loop0", "mountpoint=\"/\"", "mountpoint=\"/proc\"", "node_vmstat", "} 0.09"]
+        {
+            assert!(!text.contains(left_out), "{left_out}:\n{text}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Links (proc_net(5)) and disks (the kernel's `admin-guide/iostats`).
+
+use super::numbers;
+use crate::Page;
+
+/// Sectors have this size there, whatever the disk's are.
+const SECTOR_BYTES: f64 = 512.0;
+
+/// The name behind `node_disk_`, the column behind the disk's name, and its unit.
+const DISK: [(&str, usize, f64, &str); 8] = [
+    ("reads_completed_total", 0, 1.0, "Reads."),
+    ("read_bytes_total", 2, SECTOR_BYTES, "What was read."),
+    ("read_time_seconds_total", 3, 0.001, "How long all reads took."),
+    ("writes_completed_total", 4, 1.0, "Writes."),
+    ("written_bytes_total", 6, SECTOR_BYTES, "What was written."),
+    ("write_time_seconds_total", 7, 0.001, "How long all writes took."),
+    ("io_time_seconds_total", 9, 0.001, "How long it was busy."),
+    ("io_time_weighted_seconds_total", 10, 0.001, "The same, times what was under way."),
+];
+
+/// Each link of a `net/dev`, with its columns: bytes, packets, errors and drops that came from 0 on, those that went from 8 on.
+pub(crate) fn links(text: &str) -> Vec<(&str, Vec<f64>)> {
+    let all = text.lines().filter_map(|line| line.split_once(':'));
+    all.map(|(name, columns)| (name.trim(), numbers(columns).collect())).collect()
+}
+
+pub(super) fn network(page: &mut Page, text: &str) {
+    let links = links(text);
+    for (way, first) in [("receive", 0), ("transmit", 8)] {
+        for (column, what) in (first..).zip(["bytes", "packets", "errs", "drop"]) {
+            page.counter(&format!("node_network_{way}_{what}_total"), "As the link counts them.");
+            for (device, value) in links.iter().filter_map(|it| Some((it.0, it.1.get(column)?))) {
+                page.value(&[("device", device)], *value);
+            }
+        }
+    }
+}
+
+pub(super) fn disks(page: &mut Page, text: &str) {
+    let rows: Vec<Vec<&str>> =
+        text.lines().map(|line| line.split_whitespace().skip(2).collect()).collect();
+    let names: Vec<&str> = rows.iter().filter_map(|row| row.first().copied()).collect();
+    let is_disk = |name: &str| {
+        let is_part = names.iter().any(|disk| is_partition(name, disk));
+        !is_part && !["loop", "ram", "zram"].iter().any(|kind| name.starts_with(kind))
+    };
+    let disks = rows.iter().filter_map(|row| row.split_first()).filter(|(name, _)| is_disk(name));
+    let disks: Vec<_> = disks.collect();
+    for (name, column, unit, help) in DISK {
+        page.counter(&format!("node_disk_{name}"), help);
+        for (device, columns) in &disks {
+            if let Some(value) = columns.get(column).and_then(|it| numbers(it).next()) {
+                page.value(&[("device", **device)], value * unit);
+            }
+        }
+    }
+}
+
+/// `vda1` of `vda`, and `nvme0n1p1` of `nvme0n1`. Sums over devices would count them twice.
+fn is_partition(name: &str, disk: &str) -> bool {
+    let between = if disk.ends_with(|it: char| it.is_ascii_digit()) { "p" } else { "" };
+    let number = name.strip_prefix(disk).and_then(|rest| rest.strip_prefix(between));
+    number.is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_with_a_longer_name_is_no_partition() {
+        assert!(is_partition("vda1", "vda") && is_partition("nvme0n1p2", "nvme0n1"));
+        assert!(!is_partition("dm-10", "dm-1") && !is_partition("sdaa", "sda"));
+    }
+}

@@ -1,0 +1,61 @@
+//! Numbers by their labels, of which there are only so many.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use crate::Labels;
+
+/// Stands in a label for all that has found no room.
+pub const OTHER: &str = "other";
+
+/// Far more than a cluster has of webhooks or priority levels; but their names come and go, and none is ever forgotten.
+const MOST: usize = 200;
+
+/// A value for each set of `N` labels. Sets that come when there are too many share one, whose labels are all [`OTHER`].
+#[derive(Debug)]
+pub struct Series<const N: usize, Value> {
+    names: [&'static str; N],
+    all: Mutex<BTreeMap<[String; N], Value>>,
+}
+
+impl<const N: usize, Value: Default> Series<N, Value> {
+    /// With labels of these names.
+    #[must_use]
+    pub const fn new(names: [&'static str; N]) -> Self {
+        Self { names, all: Mutex::new(BTreeMap::new()) }
+    }
+
+    /// Changes the value that has these labels.
+    pub fn change(&self, labels: [&str; N], change: impl FnOnce(&mut Value)) {
+        let mut labels = labels.map(str::to_owned);
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= MOST && !all.contains_key(&labels) {
+            labels = [OTHER; N].map(str::to_owned);
+        }
+        change(all.entry(labels).or_default());
+    }
+
+    /// Shows each value, with its labels.
+    pub fn each(&self, mut see: impl FnMut(&Labels<'_>, &Value)) {
+        for (labels, value) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+            let labels: [_; N] = std::array::from_fn(|at| (self.names[at], labels[at].as_str()));
+            see(&labels, value);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_finds_no_room_is_counted_together() {
+        let series = Series::<1, u64>::new(["name"]);
+        for name in (0..1000).chain([0]) {
+            series.change([&name.to_string()], |count| *count += 1);
+        }
+        let mut all = BTreeMap::new();
+        series.each(|labels, count| all.extend([(labels[0].1.to_owned(), *count)]));
+        assert_eq!((all.len(), all["0"], all[OTHER]), (MOST + 1, 2, 800));
+    }
+}
