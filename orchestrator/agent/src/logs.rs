@@ -4,6 +4,7 @@
 //! Writing and rotating is the shim's work. A follower holds its file open, so a rotation under it loses nothing: when
 //! the file is at its end and another one has its name, it goes on with the parts that came after.
 
+pub(crate) mod attempts;
 pub(crate) mod entry;
 mod files;
 mod format;

@@ -25,6 +25,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use crate::streams::Connection;
 
 pub use https::Https;
+pub use trust::connector;
 
 /// The way to servers of others.
 pub trait Callbacks: Send + Sync {

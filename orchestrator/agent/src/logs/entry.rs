@@ -4,20 +4,21 @@ use super::LogOrigin;
 
 /// A parsed entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Entry<'a> {
+pub struct Entry<'a> {
     /// The time as it stands there.
-    pub(crate) time: &'a str,
+    pub time: &'a str,
     /// Which stream.
-    pub(crate) origin: LogOrigin,
+    pub origin: LogOrigin,
     /// The line goes on in the next entry.
-    pub(crate) partial: bool,
+    pub partial: bool,
     /// The text without a line end.
-    pub(crate) text: &'a [u8],
+    pub text: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
     /// Reads one line; `None` for a torn or foreign one.
-    pub(crate) fn parse(line: &'a [u8]) -> Option<Self> {
+    #[must_use]
+    pub fn parse(line: &'a [u8]) -> Option<Self> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut parts = line.splitn(4, |byte| *byte == b' ');
         let time = std::str::from_utf8(parts.next()?).ok()?;

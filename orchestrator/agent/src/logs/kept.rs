@@ -15,7 +15,7 @@ use crate::disk::{bytes_of, entries};
 use crate::removal;
 
 /// What went wrong at night is looked at the next day.
-const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 /// As much as a middling image takes.
 pub(crate) const MOST_BYTES: u64 = 128 << 20;
 /// Each pod counts as this at least, so that there are 2,048 at most: a day of a CronJob that runs every minute fits.

@@ -24,7 +24,10 @@ use crate::streams::Connection;
 const PUBLIC: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// What trusts these authorities; if there are none, the public ones and `own`. All in PEM.
-pub(super) fn connector(
+///
+/// # Errors
+/// There are `authorities`, and none is a certificate.
+pub fn connector(
     authorities: &[u8],
     own: &str,
     manners: &Manners,

@@ -1,0 +1,57 @@
+//! The logs of a container's earlier attempts. A container that crashes says why in the first of them, and a shipper whose receiver is
+//! away comes for them late: so some stay beside the two that `kubectl logs` reads. Blocks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use super::kept::KEPT_FOR;
+use crate::disk::entries;
+
+/// They count as what the pod has written, so this is little beside any limit.
+const ROOM_BYTES: u64 = 1 << 20;
+/// Each counts as this at least, so that there are 32 at most: some hours of a container that does nothing but crash.
+const LEAST_BYTES: u64 = 32 << 10;
+
+/// Of the attempts before `keep_from`, removes those that are older than a day or do not fit beside newer ones.
+pub(crate) fn thin_out(folder: &Path, keep_from: u32, now: SystemTime) {
+    let mut attempts = BTreeMap::<u32, Vec<PathBuf>>::new();
+    for (name, file) in entries(folder) {
+        let attempt = name.split('.').next().and_then(|number| number.parse().ok());
+        if let Some(attempt) = attempt.filter(|attempt| *attempt < keep_from) {
+            attempts.entry(attempt).or_default().push(file);
+        }
+    }
+    let mut room_bytes = ROOM_BYTES;
+    for files in attempts.values().rev() {
+        let facts: Vec<_> = files.iter().filter_map(|file| file.metadata().ok()).collect();
+        let bytes = facts.iter().map(fs::Metadata::len).sum::<u64>();
+        let written = facts.iter().filter_map(|it| it.modified().ok()).max();
+        let is_young = written.is_some_and(|at| now < at + KEPT_FOR);
+        match room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| is_young && bytes > 0) {
+            Some(left) => room_bytes = left,
+            // What is left goes with the pod.
+            None => files.iter().for_each(|file| drop(fs::remove_file(file))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_attempts_stay_for_a_day_as_far_as_they_are_few_and_small() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let log = |attempt: u32| folder.path().join(format!("{attempt}.log"));
+        (0..42).for_each(|attempt| fs::write(log(attempt), "words").expect("a log"));
+        fs::write(folder.path().join("39.log.1"), vec![0; 1 << 20]).expect("a part");
+        let left = |now| {
+            thin_out(folder.path(), 40, now);
+            (0..42).filter(|attempt| log(*attempt).exists()).collect::<Vec<_>>()
+        };
+        assert_eq!(left(SystemTime::now()), (7..39).chain([40, 41]).collect::<Vec<_>>());
+        assert_eq!(left(SystemTime::now() + KEPT_FOR), [40, 41]);
+    }
+}

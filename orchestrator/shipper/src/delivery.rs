@@ -1,0 +1,185 @@
+//! From a reader to a receiver: one batch at a time, tried again ever more rarely until it is taken or refused for good.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use podium_telemetry::{Page, Series};
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::export::{Export, Receiver};
+use crate::otlp::{self, Otlp};
+use crate::reader::Reader;
+use crate::syslog::Syslog;
+use crate::{Shipper, syslog};
+
+/// Between two looks at files that had nothing more; and between two writes of the bookmarks, so that much comes twice after a crash.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Between two attempts.
+const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// For one attempt: a batch has half a MiB, or one at worst.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Why a batch was not taken, in a sentence.
+pub(crate) enum Failure {
+    /// It may be, later.
+    Passing(String),
+    /// Not this one, ever.
+    Final(String),
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self::Passing(why)
+    }
+}
+
+/// What has come of sending, for each receiver and signal.
+#[derive(Debug)]
+pub struct Tallies(Series<2, Tally>);
+
+#[derive(Debug, Default)]
+struct Tally {
+    sent: u64,
+    refused: u64,
+    failures: u64,
+    is_troubled: bool,
+}
+
+/// A receiver, and what is ready for it.
+enum Way<'a> {
+    Otlp(Otlp<'a>, &'static str),
+    Syslog(Syslog<'a>),
+}
+
+impl Shipper {
+    /// Does what an export says, until the future is dropped.
+    pub async fn ship(self: &Arc<Self>, export: &Export) {
+        let of_otlp = export.otlp.as_ref();
+        let traces = of_otlp.and_then(|receiver| receiver.traces);
+        self.spans.want(traces.map(|it| it.sampling_rate_per_million));
+        let logs = of_otlp.filter(|receiver| receiver.logs != Some(false));
+        let logs = logs.map(|receiver| Way::Otlp(Otlp::new(self, receiver), "logs"));
+        let messages = export.syslog.as_ref().map(|it| Way::Syslog(Syslog::new(self, it)));
+        // They end only when the program does.
+        let _ = tokio::join!(
+            self.ship_logs(export, logs),
+            self.ship_logs(export, messages),
+            self.ship_spans(of_otlp.filter(|_| traces.is_some())),
+        );
+        pending::<()>().await;
+    }
+
+    /// Writes the metrics of sending.
+    pub fn write(&self, page: &mut Page) {
+        let Tallies(tallies) = &self.tallies;
+        page.counter("podium_export_sent_total", "Lines or spans that their receiver has taken.");
+        tallies.each(|labels, tally| page.count(labels, tally.sent));
+        page.counter("podium_export_refused_total", "Those that it has refused for good.");
+        tallies.each(|labels, tally| page.count(labels, tally.refused));
+        page.counter("podium_export_failures_total", "Attempts that had to be made again.");
+        tallies.each(|labels, tally| page.count(labels, tally.failures));
+        page.counter("podium_export_dropped_spans_total", "Spans that found no room to wait.");
+        page.count(&[], self.spans.dropped());
+    }
+
+    async fn ship_logs(
+        self: &Arc<Self>,
+        export: &Export,
+        way: Option<Way<'_>>,
+    ) -> Result<(), JoinError> {
+        let Some(mut way) = way else { return Ok(()) };
+        let (shipper, [name, _]) = (Arc::clone(self), way.labels());
+        let excluded = export.exclude_namespaces.clone();
+        let mut reader = spawn_blocking(move || Reader::open(shipper, name, excluded)).await?;
+        let mut saved = Instant::now();
+        loop {
+            let encode = if matches!(way, Way::Otlp(..)) { otlp::logs } else { syslog::messages };
+            let (count, is_full, body);
+            (count, is_full, body, reader) = spawn_blocking(move || {
+                let batch = reader.read();
+                (batch.count(), batch.is_full(), encode(reader.shipper(), &batch), reader)
+            })
+            .await?;
+            if count > 0 {
+                self.insist(&mut way, body, count).await;
+            }
+            if reader.has_moved() && (!is_full || saved.elapsed() >= PAUSE) {
+                reader = spawn_blocking(move || reader.save()).await?;
+                saved = Instant::now();
+            }
+            if !is_full {
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    async fn ship_spans(&self, receiver: Option<&Receiver>) {
+        let Some(receiver) = receiver else { return };
+        let mut way = Way::Otlp(Otlp::new(self, receiver), "traces");
+        loop {
+            sleep(PAUSE).await;
+            let spans = self.spans.take();
+            if !spans.is_empty() {
+                let count = spans.len();
+                self.insist(&mut way, otlp::traces(self, spans), count).await;
+            }
+        }
+    }
+
+    /// Trouble is said when it begins and when it is over: what is said is a line that wants to be sent, too.
+    async fn insist(&self, way: &mut Way<'_>, body: Vec<u8>, count: usize) {
+        let (body, mut pause) = (bytes::Bytes::from(body), RETRY.0);
+        let labels @ [receiver, signal] = way.labels();
+        loop {
+            let sending = async {
+                match way {
+                    Way::Otlp(otlp, signal) => otlp.post(signal, body.clone()).await,
+                    Way::Syslog(syslog) => syslog.send(&body).await,
+                }
+            };
+            let late = |_| Err(format!("no answer within {PATIENCE:?}").into());
+            let sent = timeout(PATIENCE, sending).await.unwrap_or_else(late);
+            let mut was_troubled = false;
+            self.tallies.0.change(labels, |tally| {
+                was_troubled = std::mem::replace(&mut tally.is_troubled, sent.is_err());
+                match sent {
+                    Ok(()) => tally.sent += count as u64,
+                    Err(Failure::Final(_)) => tally.refused += count as u64,
+                    Err(Failure::Passing(_)) => tally.failures += 1,
+                }
+            });
+            match (&sent, was_troubled) {
+                (Ok(()), true) => tracing::info!(receiver, signal, "telemetry is taken again"),
+                (Err(Failure::Final(why)), false) => {
+                    tracing::warn!(receiver, signal, why, "telemetry is refused");
+                }
+                (Err(Failure::Passing(why)), false) => {
+                    tracing::warn!(receiver, signal, why, "telemetry has to wait");
+                }
+                (Ok(()), false) | (Err(_), true) => {}
+            }
+            if !matches!(sent, Err(Failure::Passing(_))) {
+                return;
+            }
+            sleep(pause).await;
+            pause = RETRY.1.min(pause * 2);
+        }
+    }
+}
+
+impl Default for Tallies {
+    fn default() -> Self {
+        Self(Series::new(["receiver", "signal"]))
+    }
+}
+
+impl Way<'_> {
+    fn labels(&self) -> [&'static str; 2] {
+        match self {
+            Self::Otlp(_, signal) => ["otlp", signal],
+            Self::Syslog(_) => ["syslog", "logs"],
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! What a TelemetryExport says, and how its receivers are found and known.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use reqwest::Url;
+use serde::Deserialize;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::Shipper;
+
+/// The `spec` of a TelemetryExport.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Export {
+    pub(crate) otlp: Option<Receiver>,
+    pub(crate) syslog: Option<Receiver>,
+    pub(crate) exclude_namespaces: BTreeSet<String>,
+}
+
+/// All but the first two fields are OTLP's.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Receiver {
+    pub(crate) endpoint: String,
+    ca_bundle: String,
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) logs: Option<bool>,
+    pub(crate) traces: Option<Traces>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Traces {
+    pub(crate) sampling_rate_per_million: u32,
+}
+
+/// Where a receiver is now.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) url: Url,
+    /// As its certificate has to say.
+    pub(crate) host: String,
+    /// Of a Service. The machine's name servers do not know those.
+    pub(crate) address: Option<IpAddr>,
+}
+
+impl Receiver {
+    /// The error is a sentence.
+    pub(crate) fn place(&self, shipper: &Shipper) -> Result<Place, String> {
+        let url = Url::parse(&self.endpoint).map_err(|error| error.to_string())?;
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
+        let labels: Vec<&str> = host.split('.').collect();
+        let address = match labels[..] {
+            [name, namespace, "svc"] | [name, namespace, "svc", "cluster", "local"] => {
+                let none = || format!("{namespace} has no Service {name} with a cluster IP");
+                Some(shipper.cluster.service(namespace, name).ok_or_else(none)?)
+            }
+            _ => None,
+        };
+        Ok(Place { url, host, address })
+    }
+
+    /// Trusts as the API does when it calls a webhook. Without TLS nobody is, and no authority is kept in memory.
+    pub(crate) fn tls(&self, shipper: &Shipper) -> Result<Arc<ClientConfig>, String> {
+        if !["https:", "tls:"].iter().any(|scheme| self.endpoint.starts_with(scheme)) {
+            let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+            let config =
+                config.with_safe_default_protocol_versions().map_err(|it| it.to_string())?;
+            return Ok(config
+                .with_root_certificates(RootCertStore::empty())
+                .with_no_client_auth()
+                .into());
+        }
+        let authorities = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
+        let manners = podium_api::callbacks::Manners::default();
+        let made =
+            podium_api::callbacks::connector(&authorities, &shipper.own_authorities, &manners);
+        Ok(Arc::clone(made.map_err(|error| error.to_string())?.config()))
+    }
+}

@@ -1,0 +1,197 @@
+//! OTLP over HTTP, in its JSON encoding, with the attributes of OpenTelemetry's semantic conventions.
+
+use std::error::Error;
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use podium_telemetry::spans::Span;
+use podium_types::object;
+use reqwest::Client;
+use reqwest::redirect::Policy;
+use serde_json::{Value, json};
+use tokio_rustls::rustls::ClientConfig;
+
+use crate::Shipper;
+use crate::delivery::Failure;
+use crate::export::{Place, Receiver};
+use crate::reader::{Batch, Container, Kind, Line, Source};
+
+/// An answer is read only so that its connection can be used again.
+const ANSWER_BYTES: usize = 64 * 1024;
+
+/// The way to one receiver.
+pub(crate) struct Otlp<'a> {
+    shipper: &'a Shipper,
+    receiver: &'a Receiver,
+    /// It keeps its connection for as long as the receiver stays there.
+    client: Option<(Place, Client)>,
+}
+
+impl<'a> Otlp<'a> {
+    pub(crate) fn new(shipper: &'a Shipper, receiver: &'a Receiver) -> Self {
+        Self { shipper, receiver, client: None }
+    }
+
+    /// `signal` is `logs` or `traces`. A wrong address or password loses nothing, so only what is about the batch itself is final.
+    pub(crate) async fn post(&mut self, signal: &str, body: Bytes) -> Result<(), Failure> {
+        let url = format!("{}/v1/{signal}", self.receiver.endpoint.trim_end_matches('/'));
+        let mut request = self.client()?.post(url).header("content-type", "application/json");
+        for (name, value) in &self.receiver.headers {
+            request = request.header(name, value);
+        }
+        let mut answer = request.body(body).send().await.map_err(|error| sentence(&error))?;
+        let mut bytes = 0;
+        while bytes < ANSWER_BYTES
+            && let Ok(Some(piece)) = answer.chunk().await
+        {
+            bytes += piece.len();
+        }
+        let why = format!("it answers {}", answer.status());
+        match answer.status().as_u16() {
+            200..=299 => Ok(()),
+            400 | 413 | 422 => Err(Failure::Final(why)),
+            _ => Err(Failure::Passing(why)),
+        }
+    }
+
+    fn client(&mut self) -> Result<Client, String> {
+        let place = self.receiver.place(self.shipper)?;
+        if let Some((_, client)) = self.client.as_ref().filter(|(known, _)| *known == place) {
+            return Ok(client.clone());
+        }
+        let tls = ClientConfig::clone(&*self.receiver.tls(self.shipper)?);
+        let client = Client::builder().tls_backend_preconfigured(tls).user_agent("podium");
+        // Its headers are for nobody else.
+        let mut client = client.redirect(Policy::none());
+        if let Some(address) = place.address {
+            client = client.no_proxy().resolve(&place.host, SocketAddr::new(address, 0));
+        }
+        let client = client.build().map_err(|error| sentence(&error))?;
+        Ok(self.client.insert((place, client)).1.clone())
+    }
+}
+
+/// An ExportLogsServiceRequest. Each line is made text at once: as values they would take ten times the room.
+pub(crate) fn logs(shipper: &Shipper, batch: &Batch) -> Vec<u8> {
+    let each = batch.sources.iter().map(|(source, lines)| {
+        let own = match source {
+            Source::Machine(program) => vec![("service.name", (*program).into())],
+            Source::Container(container) => of_container(shipper, container),
+        };
+        let records = lines.iter().map(record);
+        resource(shipper, own, ["scopeLogs", "logRecords"], records)
+    });
+    format!(r#"{{"resourceLogs":[{}]}}"#, each.collect::<Vec<_>>().join(",")).into_bytes()
+}
+
+/// An ExportTraceServiceRequest.
+pub(crate) fn traces(shipper: &Shipper, spans: Vec<Span>) -> Vec<u8> {
+    // As Kubernetes' server calls itself.
+    let own = vec![("service.name", "apiserver".into())];
+    let all = resource(shipper, own, ["scopeSpans", "spans"], spans.into_iter().map(span));
+    format!(r#"{{"resourceSpans":[{all}]}}"#).into_bytes()
+}
+
+type Attributes = Vec<(&'static str, Value)>;
+
+fn resource(
+    shipper: &Shipper,
+    mut own: Attributes,
+    [scopes, field]: [&str; 2],
+    items: impl Iterator<Item = Value>,
+) -> String {
+    own.extend(["host.name", "k8s.node.name"].map(|key| (key, shipper.node.as_str().into())));
+    let own = json!({"attributes": attributes(own)});
+    let items = items.map(|item| item.to_string()).collect::<Vec<_>>().join(",");
+    format!(
+        r#"{{"resource":{own},"{scopes}":[{{"scope":{{"name":"podium"}},"{field}":[{items}]}}]}}"#
+    )
+}
+
+/// What it belongs to is known while its pod is there.
+fn of_container(shipper: &Shipper, container: &Container) -> Attributes {
+    let Container { namespace, pod, uid, name, attempt } = container;
+    let mut all: Attributes = vec![
+        ("k8s.namespace.name", namespace.as_str().into()),
+        ("k8s.pod.name", pod.as_str().into()),
+        ("k8s.pod.uid", uid.as_str().into()),
+        ("k8s.container.name", name.as_str().into()),
+        ("k8s.container.restart_count", (*attempt).into()),
+    ];
+    let pod = shipper.cluster.pod(namespace, pod).filter(|pod| object::uid(pod) == uid);
+    let pod = pod.unwrap_or_default();
+    let owners = owners(&pod);
+    let service = object::label(&pod, "app.kubernetes.io/name").or(owners.last().map(|it| it.1));
+    all.push(("service.name", service.unwrap_or(name).into()));
+    all.extend(owners.into_iter().map(|(key, name)| (key, name.into())));
+    all
+}
+
+/// From the nearest on.
+fn owners(pod: &Value) -> Vec<(&'static str, &str)> {
+    let Some(owner) = object::controller_of(pod) else { return Vec::new() };
+    let key = match owner.kind {
+        "DaemonSet" => "k8s.daemonset.name",
+        "Job" => "k8s.job.name",
+        "ReplicaSet" => "k8s.replicaset.name",
+        "StatefulSet" => "k8s.statefulset.name",
+        _ => return Vec::new(),
+    };
+    // A node has no ReplicaSets. One of a Deployment is named after it and the hash of its template.
+    let hash = object::label(pod, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
+    let deployment = hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-'));
+    [(key, owner.name)]
+        .into_iter()
+        .chain(deployment.map(|it| ("k8s.deployment.name", it)))
+        .collect()
+}
+
+fn record(line: &Line) -> Value {
+    let time = line.time.as_nanosecond().max(0).to_string();
+    let mut record = json!({"timeUnixNano": time, "body": {"stringValue": line.text}});
+    let (number, word) = match line.kind {
+        Kind::Stdout | Kind::Stderr => {
+            let stream = if line.kind == Kind::Stdout { "stdout" } else { "stderr" };
+            record["attributes"] = attributes(vec![("log.iostream", stream.into())]);
+            return record;
+        }
+        Kind::Unknown => return record,
+        Kind::Error => (17, "ERROR"),
+        Kind::Warning => (13, "WARN"),
+        Kind::Info => (9, "INFO"),
+        Kind::Debug => (5, "DEBUG"),
+    };
+    record["severityNumber"] = number.into();
+    record["severityText"] = word.into();
+    record
+}
+
+fn span(Span { ids, name, began, time, code, attributes: own }: Span) -> Value {
+    const SERVER: u8 = 2;
+    const ERROR: u8 = 2;
+    let own = own.into_iter().map(|(key, text)| (key, text.into()));
+    let own = own.chain([("http.response.status_code", code.into())]).collect();
+    json!({
+        "traceId": format!("{:032x}", ids.trace), "spanId": format!("{:016x}", ids.span),
+        "parentSpanId": ids.parent.map(|parent| format!("{parent:016x}")).unwrap_or_default(),
+        "name": name, "kind": SERVER, "attributes": attributes(own),
+        "startTimeUnixNano": began.as_nanos().to_string(),
+        "endTimeUnixNano": (began + time).as_nanos().to_string(),
+        "status": {"code": if code >= 500 { ERROR } else { 0 }},
+    })
+}
+
+/// Texts and whole numbers.
+fn attributes(all: Attributes) -> Value {
+    let attribute = |(key, value): (&str, Value)| match value {
+        Value::Number(number) => json!({"key": key, "value": {"intValue": number.to_string()}}),
+        text => json!({"key": key, "value": {"stringValue": text}}),
+    };
+    all.into_iter().map(attribute).collect()
+}
+
+/// An error with all its causes.
+fn sentence(error: &(dyn Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}

@@ -1,0 +1,104 @@
+//! What the machine has said, as its flight recorder has it: also the end of a boot that could send no more, and its panic.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use jiff::Timestamp;
+use podium_init::recorder::kmsg::Line as Said;
+use podium_init::recorder::{self, Boot};
+use serde::{Deserialize, Serialize};
+
+use super::{BATCH_BYTES, BATCH_LINES, Batch, Kind, Line, Source};
+
+/// How far the recorder is read.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Mark {
+    /// Its id; empty before the first line.
+    boot: String,
+    /// When that began, since 1970. Its lines have only the time since then.
+    origin: Duration,
+    /// Of the last line, and how many lines had that time.
+    at: Duration,
+    count: usize,
+    /// Sizes and times of all files when nothing was left in them. To compare them is cheap, to read them is not.
+    #[serde(skip)]
+    read_all: Vec<(u64, Option<SystemTime>)>,
+}
+
+impl Mark {
+    /// Adds what is new, up to half a batch. Who has no mark begins with the newest boot.
+    pub(super) fn read(&mut self, root: &Path, batch: &mut Batch) {
+        let files = files(root);
+        if files == self.read_all {
+            return;
+        }
+        let mut boots = recorder::boots(root);
+        boots.retain(|boot| !boot.about.boot.is_empty());
+        let own =
+            boots.iter().position(|boot| boot.about.boot == self.boot || self.boot.is_empty());
+        boots.truncate(own.map_or(usize::MAX, |own| own + 1));
+        if boots.iter().rev().all(|boot| self.read_boot(boot, batch)) {
+            self.read_all = files;
+        }
+    }
+
+    /// Says whether that was all of it.
+    fn read_boot(&mut self, boot: &Boot, batch: &mut Batch) -> bool {
+        if boot.about.boot != self.boot {
+            // The recorder begins some seconds after the kernel; for a boot that was not seen, that has to do.
+            let origin = Duration::from_secs(boot.about.began);
+            *self = Self { boot: boot.about.boot.clone(), origin, ..Self::default() };
+        }
+        if let Some(origin) = this_origin().filter(|_| self.boot == recorder::this_boot()) {
+            self.origin = origin;
+        }
+        let said = boot.lines();
+        let mut same = said.iter().enumerate().filter(|(_, line)| line.at == self.at);
+        let next = match self.count.checked_sub(1).map(|last| same.nth(last)) {
+            None => 0,
+            Some(Some((last, _))) => last + 1,
+            // It has made room for later ones.
+            Some(None) => said.iter().position(|line| line.at > self.at).unwrap_or(said.len()),
+        };
+        let mut end = next;
+        while end < said.len() && batch.lines < BATCH_LINES / 2 && batch.bytes < BATCH_BYTES / 2 {
+            let (program, line) = self.line(&said[end]);
+            batch.add(Source::Machine(program), vec![line]);
+            end += 1;
+        }
+        if let Some(last) = said[next..end].last() {
+            self.at = last.at;
+            self.count = said[..end].iter().filter(|line| line.at == last.at).count();
+        }
+        end == said.len()
+    }
+
+    fn line(&self, said: &Said) -> (&'static str, Line) {
+        let of = |program| Some((program, said.text.strip_prefix(program)?.strip_prefix(": ")?));
+        let (program, text) = of("init").or_else(|| of("node")).unwrap_or(("kernel", &said.text));
+        let kind = match text.split(' ').next().filter(|_| program == "node") {
+            Some("ERROR") => Kind::Error,
+            Some("WARN") => Kind::Warning,
+            Some("INFO") => Kind::Info,
+            Some("DEBUG" | "TRACE") => Kind::Debug,
+            Some(_) | None => Kind::Unknown,
+        };
+        let time = Timestamp::UNIX_EPOCH.checked_add(self.origin.saturating_add(said.at));
+        (program, Line { time: time.unwrap_or_default(), kind, text: text.to_owned() })
+    }
+}
+
+/// When this boot began, by the clock as it is now: it may have been set since.
+fn this_origin() -> Option<Duration> {
+    let uptime = fs::read_to_string("/proc/uptime").ok()?.split(' ').next()?.parse().ok()?;
+    SystemTime::UNIX_EPOCH.elapsed().ok()?.checked_sub(Duration::try_from_secs_f64(uptime).ok()?)
+}
+
+fn files(root: &Path) -> Vec<(u64, Option<SystemTime>)> {
+    let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+    let boots = entries(root).filter(|boot| boot.file_name() != recorder::COPIES);
+    let files = boots.flat_map(|boot| entries(&boot.path())).filter_map(|it| it.metadata().ok());
+    files.map(|file| (file.len(), file.modified().ok())).collect()
+}

@@ -1,0 +1,123 @@
+//! Which logs of pods there are, and whose turn it is: `NAMESPACE_POD_UID/CONTAINER/ATTEMPT.log`.
+//!
+//! A pod's folder keeps its name when the pod is deleted and it is moved aside, and so it keeps its marks. There it is read to its end, and
+//! then never looked into again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::parts::{Log, Mark};
+use super::{BATCH_LINES, Batch, Container, Source};
+use crate::Folders;
+
+/// How far the logs of all pods are read.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Marks {
+    /// By the pod's folder, and by `CONTAINER/ATTEMPT`.
+    open: BTreeMap<String, BTreeMap<String, Mark>>,
+    /// The folders of deleted pods of which all is read.
+    done: BTreeSet<String>,
+    /// Who has filled the last batch. The next begins behind it: one that says much keeps nobody waiting.
+    #[serde(skip)]
+    last: Option<Container>,
+}
+
+impl Marks {
+    /// Adds what is new, as far as there is room; says whether a pod is done with.
+    pub(super) fn read(
+        &mut self,
+        folders: &Folders,
+        excluded: &BTreeSet<String>,
+        batch: &mut Batch,
+    ) -> io::Result<bool> {
+        // In this order one that is moved meanwhile is seen twice, rather than never.
+        let mut all = BTreeMap::new();
+        for (folder, is_closed) in [(&folders.pods, false), (&folders.deleted_pods, true)] {
+            let found = match entries(folder) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                found => found?,
+            };
+            all.extend(found.into_iter().map(|(name, path)| (name, (path, is_closed))));
+        }
+        self.open.retain(|name, _| all.contains_key(name));
+        self.done.retain(|name| all.contains_key(name));
+        let is_excluded = |name: &str| excluded.contains(name.split('_').next().unwrap_or(name));
+        all.retain(|name, _| !self.done.contains(name) && !is_excluded(name));
+        let (mut logs, mut ending) = (Vec::new(), BTreeSet::new());
+        for (name, (path, is_closed)) in &all {
+            // It may just have been moved.
+            let Ok(own) = logs_of(name, path, *is_closed) else { continue };
+            if let Some(marks) = self.open.get_mut(name) {
+                marks.retain(|key, _| own.keys().any(|container| key_of(container) == *key));
+            }
+            ending.extend(is_closed.then_some(name));
+            logs.extend(own.into_iter().map(|(container, log)| (container, name, log)));
+        }
+        logs.sort_by(|one, other| one.0.cmp(&other.0));
+        let first = logs.partition_point(|(container, ..)| Some(container) <= self.last.as_ref());
+        logs.rotate_left(first);
+        for (container, name, log) in logs {
+            if batch.is_full() || !matches!(self.take(name, container, &log, batch), Ok(false)) {
+                ending.remove(name);
+            }
+        }
+        for name in &ending {
+            self.open.remove(*name);
+            self.done.insert((*name).clone());
+        }
+        Ok(!ending.is_empty())
+    }
+
+    /// Says whether the log had more.
+    fn take(
+        &mut self,
+        folder: &str,
+        container: Container,
+        log: &Log,
+        batch: &mut Batch,
+    ) -> io::Result<bool> {
+        let key = key_of(&container);
+        let mark = self.open.get(folder).and_then(|marks| marks.get(&key));
+        let Some((mark, lines)) = log.read(mark, BATCH_LINES - batch.count())? else {
+            return Ok(false);
+        };
+        self.open.entry(folder.to_owned()).or_default().insert(key, mark);
+        self.last = Some(container.clone());
+        batch.add(Source::Container(container), lines);
+        Ok(true)
+    }
+}
+
+fn key_of(container: &Container) -> String {
+    format!("{}/{}", container.name, container.attempt)
+}
+
+fn logs_of(name: &str, folder: &Path, is_closed: bool) -> io::Result<BTreeMap<Container, Log>> {
+    let mut logs = BTreeMap::new();
+    // No name has an underscore.
+    let [namespace, pod, uid] = name.split('_').collect::<Vec<_>>()[..] else { return Ok(logs) };
+    for (container, folder) in entries(folder)? {
+        for (file, _) in entries(&folder)? {
+            let Some((attempt, age)) = file.split_once(".log") else { continue };
+            let age = if age.is_empty() { Ok(0) } else { age.trim_start_matches('.').parse() };
+            let (Ok(attempt), Ok(age)) = (attempt.parse(), age) else { continue };
+            let [namespace, pod, uid] = [namespace, pod, uid].map(str::to_owned);
+            let whose = Container { namespace, pod, uid, name: container.clone(), attempt };
+            let path = folder.join(format!("{attempt}.log"));
+            let log: &mut Log = logs.entry(whose).or_insert(Log { path, oldest: 0, is_closed });
+            log.oldest = log.oldest.max(age);
+        }
+    }
+    Ok(logs)
+}
+
+fn entries(folder: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let named =
+        |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
+    fs::read_dir(folder)?.map(|entry| entry.map(named)).collect()
+}

@@ -1,0 +1,144 @@
+//! Syslog (RFC 5424): over TLS (RFC 5425), over TCP with the same frames (RFC 6587), or over UDP (RFC 5426).
+//!
+//! Syslog has no answers. So each batch has a connection of its own, and counts as taken when the receiver, having read to its end, has
+//! closed it too. Over UDP it counts unless the receiver's machine says that nobody listens.
+
+use std::io::{self, Write as _};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket, lookup_host};
+use tokio::time::sleep;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use crate::Shipper;
+use crate::delivery::Failure;
+use crate::export::{Place, Receiver};
+use crate::reader::{Batch, Kind, Source};
+
+/// Names our structured data. The number is the one that RFC 5612 sets aside for those who have none of their own.
+const DATA: &str = "k8s@32473";
+/// What every receiver should take in one datagram (RFC 5426).
+const DATAGRAM_BYTES: usize = 2048;
+/// After so many datagrams there is a breath: a receiver's socket holds some hundreds.
+const BURST: usize = 32;
+/// For the word that nobody listens.
+const ECHO: Duration = Duration::from_millis(100);
+
+/// The way to one receiver.
+pub(crate) struct Syslog<'a> {
+    shipper: &'a Shipper,
+    receiver: &'a Receiver,
+    /// It remembers sessions, so only the first handshake is a whole one.
+    tls: Option<Arc<ClientConfig>>,
+}
+
+impl<'a> Syslog<'a> {
+    pub(crate) fn new(shipper: &'a Shipper, receiver: &'a Receiver) -> Self {
+        Self { shipper, receiver, tls: None }
+    }
+
+    /// Sends what [`messages`] has made.
+    pub(crate) async fn send(&mut self, frames: &[u8]) -> Result<(), Failure> {
+        let place = self.receiver.place(self.shipper)?;
+        if place.url.scheme() == "tls" && self.tls.is_none() {
+            self.tls = Some(self.receiver.tls(self.shipper)?);
+        }
+        let sent = self.send_to(&place, frames).await;
+        Ok(sent.map_err(|error| format!("{}: {error}", self.receiver.endpoint))?)
+    }
+
+    async fn send_to(&self, place: &Place, frames: &[u8]) -> io::Result<()> {
+        let port = place.url.port().unwrap_or_default();
+        let addresses: Vec<SocketAddr> = match place.address {
+            Some(address) => vec![(address, port).into()],
+            None => lookup_host((place.host.as_str(), port)).await?.collect(),
+        };
+        if place.url.scheme() == "udp" {
+            return scatter(*addresses.first().ok_or(io::ErrorKind::NotFound)?, frames).await;
+        }
+        let stream = TcpStream::connect(addresses.as_slice()).await?;
+        let Some(tls) = &self.tls else { return hand_over(stream, frames).await };
+        let name = ServerName::try_from(place.host.clone()).map_err(io::Error::other)?;
+        hand_over(TlsConnector::from(Arc::clone(tls)).connect(name, stream).await?, frames).await
+    }
+}
+
+/// One that closes before it has read all resets the connection.
+async fn hand_over(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    frames: &[u8],
+) -> io::Result<()> {
+    stream.write_all(frames).await?;
+    stream.shutdown().await?;
+    match stream.read_u8().await {
+        // Also of TLS that is closed without a word, as many do.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+        Err(error) => Err(error),
+        Ok(_) => Err(io::Error::other("it answers, so it is no receiver of syslog")),
+    }
+}
+
+async fn scatter(address: SocketAddr, mut frames: &[u8]) -> io::Result<()> {
+    let any =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    socket.connect(address).await?;
+    for (number, message) in (1..).zip(std::iter::from_fn(|| unframe(&mut frames))) {
+        socket.send(&message.as_bytes()[..message.floor_char_boundary(DATAGRAM_BYTES)]).await?;
+        if number % BURST == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+    sleep(ECHO).await;
+    socket.take_error()?.map_or(Ok(()), Err)
+}
+
+fn unframe<'a>(frames: &mut &'a [u8]) -> Option<&'a str> {
+    let (length, rest) = frames.split_at(frames.iter().position(|byte| *byte == b' ')?);
+    let length = str::from_utf8(length).ok()?.parse().ok()?;
+    let (message, rest) = rest[1..].split_at_checked(length)?;
+    *frames = rest;
+    str::from_utf8(message).ok()
+}
+
+/// A message for each line, each behind its length: nothing that a pod writes begins another.
+pub(crate) fn messages(shipper: &Shipper, batch: &Batch) -> Vec<u8> {
+    let mut frames = Vec::new();
+    for (source, lines) in &batch.sources {
+        // Names of Kubernetes have nothing that would have to be escaped.
+        let (facility, program, data) = match source {
+            Source::Machine("kernel") => (0, "kernel", "-".to_owned()),
+            Source::Machine(program) => (3, *program, "-".to_owned()),
+            Source::Container(it) => {
+                let (namespace, pod, uid, name) = (&it.namespace, &it.pod, &it.uid, &it.name);
+                let data = format!(
+                    r#"[{DATA} namespace="{namespace}" pod="{pod}" uid="{uid}" container="{name}"]"#
+                );
+                (1, &name[..name.floor_char_boundary(48)], data)
+            }
+        };
+        for line in lines {
+            let (severity, id) = match line.kind {
+                Kind::Stdout => (6, "stdout"),
+                Kind::Stderr => (3, "stderr"),
+                Kind::Error => (3, "-"),
+                Kind::Warning => (4, "-"),
+                Kind::Info | Kind::Unknown => (6, "-"),
+                Kind::Debug => (7, "-"),
+            };
+            let (priority, host) = (facility * 8 + severity, &shipper.node);
+            let message = format!(
+                "<{priority}>1 {:.6} {host} {program} - {id} {data} {}",
+                line.time, line.text
+            );
+            // Writing to memory does not fail.
+            let _ = write!(frames, "{} {message}", message.len());
+        }
+    }
+    frames
+}
