@@ -31,6 +31,7 @@ use crate::sandbox::describe;
 use crate::streams::{self, ExecOptions, ExecSession, StreamError};
 use crate::tokens;
 use crate::usage::Gauge;
+use crate::usage::census::Census;
 
 /// Why the agent cannot work on this node.
 #[derive(Debug, Error)]
@@ -155,12 +156,30 @@ impl Agent {
         node::facts(&host.capacity, &host.config, images, host.disk_is_short())
     }
 
+    /// Whether pods should stay away from the node's disk: that part of [`Agent::node_facts`], for a single system call.
+    #[must_use]
+    pub fn disk_is_short(&self) -> bool {
+        self.host.disk_is_short()
+    }
+
     /// What the node and its pods use.
     ///
     /// # Errors
     /// When the program is ending.
     pub async fn usage(&self, depth: Depth) -> io::Result<Summary> {
         Ok(Arc::clone(&self.gauge).summary(depth).await?)
+    }
+
+    /// What it was started with.
+    #[must_use]
+    pub fn config(&self) -> &AgentConfig {
+        &self.host.config
+    }
+
+    /// What runs here, for metrics. Blocks for microseconds for each pod.
+    #[must_use]
+    pub fn census(&self) -> Census {
+        self.gauge.census()
     }
 
     /// References of the images that pods of this node use or are about to. `None` until all pods are known: nothing can be

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use jiff::Timestamp;
 use podium_pod::eviction::Evictions;
+use podium_telemetry::Histogram;
 use podium_types::Now;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -51,6 +52,8 @@ pub(crate) struct Host {
     pub(crate) starts: Semaphore,
     pub(crate) pulls: Semaphore,
     pub(crate) evictions: Mutex<Evictions>,
+    /// From learning of a pod until it runs.
+    pub(crate) pod_starts: Mutex<Histogram>,
     origin: Instant,
 }
 
@@ -72,6 +75,7 @@ impl Host {
             tokens,
             certificates,
             evictions: Mutex::default(),
+            pod_starts: Mutex::default(),
             origin: Instant::now(),
             capacity,
             config,

@@ -62,9 +62,11 @@ pub use interface::{
     PodRef, PodToken, PulledImage, ServiceAddress, ShimLauncher, SignerAnswer, SinkError,
     StatusSink, TokenError, TokenSource, TokenWish,
 };
+pub use logs::entry::Entry as LogEntry;
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};
 pub use sandbox::ProcessLauncher;
 pub use streams::{
     ExecExit, ExecOptions, ExecSession, Input, Output, Resizer, StreamError, TerminalSize,
 };
+pub use usage::census::Census;

@@ -18,6 +18,7 @@ use crate::records;
 use crate::reports::Reporter;
 use crate::sandbox::describe;
 use crate::shim::Subscription;
+use crate::usage::census::Start;
 use runtime::PodRuntime;
 
 /// The way from a pod's effects to who decides.
@@ -46,6 +47,7 @@ impl Answers {
 pub(crate) struct PodEffects {
     pub(crate) runtime: Arc<PodRuntime>,
     reporter: Reporter,
+    start: Start,
     answers: Answers,
     /// Passes on what the pod's shim says. Commands that start and stop the sandbox change it, never two at a time.
     listener: Mutex<Option<JoinHandle<()>>>,
@@ -56,13 +58,17 @@ impl PodEffects {
         let gone = answers.clone();
         let (host, name) = (Arc::clone(&runtime.host), runtime.name.clone());
         let reporter = Reporter::start(host, name, move || gone.event(PodEvent::Removed));
-        Self { runtime, reporter, answers, listener: Mutex::default() }
+        let start = Start::of(&runtime.pod());
+        Self { runtime, reporter, start, answers, listener: Mutex::default() }
     }
 
     /// Begins a command. What is only passed on is so before this returns: reports keep their order.
     pub(crate) fn begin(self: &Arc<Self>, command: PodCommand) {
         match command {
-            PodCommand::ReportStatus(status) => self.reporter.report(*status),
+            PodCommand::ReportStatus(status) => {
+                self.start.see(&status, &self.runtime.host);
+                self.reporter.report(*status);
+            }
             PodCommand::DeleteObject => self.reporter.delete(),
             PodCommand::Record(occurrence) => {
                 self.runtime.host.env.events.record(&self.runtime.name, &occurrence);

@@ -2,6 +2,7 @@
 //!
 //! Everything is read when somebody asks. Only the processor time of each group is noted in between, so that there is a rate at once.
 
+pub(crate) mod census;
 mod group;
 mod links;
 

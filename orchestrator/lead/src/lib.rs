@@ -20,6 +20,7 @@
 //! - What is under way when a term ends is dropped with it: it is all in one future.
 //! - Nothing is polled: a leader is woken by its standing, the watch, an answer, or the time that the driver named.
 
+mod attempts;
 pub mod bugs;
 mod extenders;
 mod seats;
@@ -42,6 +43,7 @@ use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::Summary;
 use podium_types::{Now, ObjectKey};
 
+pub use attempts::Attempts;
 pub use seats::Seats;
 
 use term::Term;
@@ -95,6 +97,9 @@ pub trait Surroundings: Send + Sync {
     fn read_metric(&self, _namespace: &str, _question: &Question) -> BoxFuture<'static, Answer> {
         futures::future::ready(Err("no server of metrics can be reached".to_owned())).boxed()
     }
+
+    /// What has come of a pass of the scheduler.
+    fn scheduled(&self, _attempts: Attempts) {}
 
     /// An object does not fit its kind, and controllers do not see it.
     fn unreadable(&self, key: &ObjectKey, reason: &str);

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::{BoxFuture, Fuse, join, join_all, pending};
@@ -18,6 +19,7 @@ use podium_store::{Standing, StoreHandle, View, Watch, WatchError, WatchEvent};
 use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
 use podium_types::{ObjectKey, Step};
 
+use crate::attempts::Pass;
 use crate::bugs::{self, Bug};
 use crate::seats::TermSeats;
 use crate::term_store::TermStore;
@@ -206,23 +208,31 @@ impl<'a> Term<'a> {
             | Input::Heard(_)
             | Input::Woken => 0,
         };
-        let actions = self.driver.step(self.pipeline.now(), input);
+        let now = self.pipeline.now();
+        let actions = self.driver.step(now, input);
         let amount = came_in + actions.len();
         for action in actions {
-            self.act(action);
+            self.act(action, now.monotonic);
         }
         self.surroundings.at_rest(self.driver.idle());
         amount
     }
 
-    fn act(&self, action: Action) {
+    /// `planned`: when the step began that asks for it.
+    fn act(&self, action: Action, planned: Duration) {
         let pipeline = self.pipeline.clone();
         let future = match action {
             Action::Run { run, controller, calls, .. } => {
                 let pipeline = waiting::telling(pipeline, run, self.waiting.0.clone());
+                let pass = Pass::of(controller, &calls);
+                let surroundings = Arc::clone(self.surroundings);
                 async move {
                     let user = User::system(&format!("controller:{controller}"));
                     let results = make(&pipeline, &user, calls).await;
+                    if let Some(pass) = pass {
+                        let time = pipeline.now().monotonic.saturating_sub(planned);
+                        surroundings.scheduled(pass.ended(&results, time));
+                    }
                     Some(Input::Finished { run, results })
                 }
                 .boxed()

@@ -54,7 +54,8 @@ impl Options {
 
     /// The store's disk.
     pub(crate) fn disk(&self) -> anyhow::Result<OsDisk> {
-        OsDisk::open(self.state.join("raft")).context("open the store's folder")
+        let disk = OsDisk::open(self.state.join("raft")).context("open the store's folder")?;
+        Ok(disk.timed(crate::metrics::voter::note_sync))
     }
 }
 

@@ -11,7 +11,7 @@ use podium_api::http::Aggregator;
 use podium_api::machines::MachineStreams;
 use podium_control::driver::{Driver, Input};
 use podium_control::health::Health;
-use podium_lead::Surroundings;
+use podium_lead::{Attempts, Surroundings};
 use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{Now, ObjectKey};
@@ -19,6 +19,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::heartbeat::Board;
+use crate::metrics::voter::VoterMetrics;
 
 /// This machine, as a leader sees it.
 pub(crate) struct Here {
@@ -30,6 +31,8 @@ pub(crate) struct Here {
     pub(crate) machines: Arc<dyn MachineStreams>,
     /// Who is asked for other metrics.
     pub(crate) aggregator: Arc<Aggregator>,
+    /// Who counts what the scheduler does.
+    pub(crate) metrics: Arc<VoterMetrics>,
 }
 
 impl Surroundings for Here {
@@ -85,6 +88,10 @@ impl Surroundings for Here {
         // In a task of its own, likewise.
         let ask = async move { aggregator.read_metric(&namespace, &question).await };
         async move { tokio::spawn(ask).await.map_err(|error| error.to_string())? }.boxed()
+    }
+
+    fn scheduled(&self, attempts: Attempts) {
+        self.metrics.scheduled(attempts);
     }
 
     fn unreadable(&self, key: &ObjectKey, reason: &str) {

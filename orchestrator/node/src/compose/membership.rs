@@ -24,6 +24,7 @@ use crate::credential::Keeper;
 use crate::directory::{self, Directory};
 use crate::enroller::Enroller;
 use crate::enrolment;
+use crate::metrics::voter::VoterMetrics;
 use crate::tokens;
 use crate::voters::VoterKeyCache;
 use crate::worker::{self, AnyVoter, Remote};
@@ -49,6 +50,7 @@ pub(super) struct VoterParts {
     pub(super) https: Arc<Https>,
     pub(super) authority: Arc<Authority>,
     pub(super) aggregator: Arc<Aggregator>,
+    pub(super) metrics: Arc<VoterMetrics>,
     pub(super) anew: Anew,
 }
 
@@ -116,7 +118,8 @@ pub(super) async fn voter(
     });
     let authority_pem = authority.pem().to_owned();
     let aggregator = Aggregator::new(pipeline.clone());
-    let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, anew });
+    let metrics = VoterMetrics::start(Arc::clone(&state));
+    let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, metrics, anew });
     Ok(Membership { state, mirror: None, client, authority_pem, directory, voter, node_pods })
 }
 

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -27,6 +28,8 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Debug, Clone)]
 struct Lane {
     jobs: mpsc::Sender<Job>,
+    /// Is told how long each sync of a file took.
+    timer: fn(Duration),
 }
 
 impl Lane {
@@ -34,7 +37,7 @@ impl Lane {
         let (jobs, queue) = mpsc::channel::<Job>();
         let work = move || queue.into_iter().for_each(|job| job());
         thread::Builder::new().name(name.into()).stack_size(128 * 1024).spawn(work)?;
-        Ok(Self { jobs })
+        Ok(Self { jobs, timer: drop })
     }
 
     fn run<T: Send + 'static>(
@@ -86,6 +89,13 @@ impl OsDisk {
         Ok(Self { folder, names, log: self.log.clone(), snapshots: self.snapshots.clone() })
     }
 
+    /// The same disk, which tells how long each sync of the log or the vote took.
+    #[must_use]
+    pub fn timed(mut self, timer: fn(Duration)) -> Self {
+        self.log.timer = timer;
+        self
+    }
+
     fn lane(&self, name: &str) -> &Lane {
         if name.starts_with("snapshot") { &self.snapshots } else { &self.log }
     }
@@ -106,6 +116,11 @@ fn make(folder: PathBuf) -> io::Result<(Arc<Path>, Arc<File>)> {
 /// A failed sync is never taken for something that passes, whatever it failed for.
 fn synced(result: io::Result<()>) -> io::Result<()> {
     result.map_err(io::Error::other)
+}
+
+fn sync_data(file: &File, timer: fn(Duration)) -> io::Result<()> {
+    let began = Instant::now();
+    synced(file.sync_data()).inspect(|()| timer(began.elapsed()))
 }
 
 impl Disk for OsDisk {
@@ -207,13 +222,15 @@ impl DiskFile for OsFile {
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        self.run(|file| synced(file.sync_data()))
+        let timer = self.lane.timer;
+        self.run(move |file| sync_data(file, timer))
     }
 
     fn write_synced(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        let timer = self.lane.timer;
         self.run(move |file| {
             file.write_all_at(&bytes, offset)?;
-            synced(file.sync_data())
+            sync_data(file, timer)
         })
     }
 }

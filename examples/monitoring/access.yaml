@@ -1,0 +1,23 @@
+# What a Prometheus needs for prometheus.yaml: to find voters and nodes, and to read their metrics.
+apiVersion: v1
+kind: Namespace
+metadata: {name: monitoring}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: prometheus, namespace: monitoring}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: prometheus}
+rules:
+- {verbs: [list, watch], apiGroups: [""], resources: [nodes, pods, services]}
+- {verbs: [list, watch], apiGroups: [discovery.k8s.io], resources: [endpointslices]}
+- {verbs: [get], apiGroups: [""], resources: [nodes/metrics]}
+- {verbs: [get], nonResourceURLs: [/metrics]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: prometheus}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: prometheus}
+subjects: [{kind: ServiceAccount, name: prometheus, namespace: monitoring}]

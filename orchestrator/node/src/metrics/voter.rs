@@ -1,0 +1,153 @@
+//! What a voter knows beside its API: its disk and its leaders by the names of etcd, and the scheduler by those of kube-scheduler.
+
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use podium_api::http::MoreMetrics;
+use podium_control::scheduler;
+use podium_lead::Attempts;
+use podium_store::{StoreHandle, View};
+use podium_telemetry::{Histogram, Page};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+/// Between two looks at an election, which is mostly over by the first.
+const ELECTION: Duration = Duration::from_millis(200);
+const RESULTS: [&str; 3] = ["scheduled", "unschedulable", "error"];
+
+/// The store is opened before all else, and a process has one.
+static SYNCS: LazyLock<Mutex<Histogram>> = LazyLock::new(Mutex::default);
+
+/// The store's disk took so long for a sync.
+pub(crate) fn note_sync(time: Duration) {
+    SYNCS.lock().unwrap_or_else(PoisonError::into_inner).note(time, 1);
+}
+
+/// See the module.
+pub(crate) struct VoterMetrics {
+    store: Arc<dyn StoreHandle>,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    /// By [`RESULTS`].
+    attempts: [Histogram; 3],
+    /// The terms that were seen to have a leader, and the last of them.
+    leaders: u64,
+    term: Option<u64>,
+}
+
+impl VoterMetrics {
+    /// Counts leaders from now on. It is woken by elections, and by nothing else.
+    pub(crate) fn start(store: Arc<dyn StoreHandle>) -> Arc<Self> {
+        let metrics = Arc::new(Self { store, counts: Mutex::default() });
+        let counting = Arc::clone(&metrics);
+        tokio::spawn(async move {
+            loop {
+                let standing = counting.store.standing();
+                if counting.look_for_leader() {
+                    counting.store.standing_other_than(standing).await;
+                } else {
+                    tokio::time::sleep(ELECTION).await;
+                }
+            }
+        });
+        metrics
+    }
+
+    pub(crate) fn scheduled(&self, Attempts { scheduled, unschedulable, failed, time }: Attempts) {
+        let mut counts = self.counts();
+        for (times, pods) in counts.attempts.iter_mut().zip([scheduled, unschedulable, failed]) {
+            times.note(time, u32::try_from(pods).unwrap_or(u32::MAX));
+        }
+    }
+
+    /// Says whether there is one.
+    fn look_for_leader(&self) -> bool {
+        let status = self.store.status();
+        let mut counts = self.counts();
+        if status.leader.is_some() && counts.term < Some(status.term) {
+            counts.term = Some(status.term);
+            counts.leaders += 1;
+        }
+        status.leader.is_some()
+    }
+
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MoreMetrics for VoterMetrics {
+    fn write(&self, page: &mut Page, state: &View) {
+        self.look_for_leader();
+        let Counts { attempts, leaders, .. } = *self.counts();
+        let syncs = *SYNCS.lock().unwrap_or_else(PoisonError::into_inner);
+        page.counter("etcd_server_leader_changes_seen_total", "Leaders, with the first.");
+        page.count(&[], leaders);
+        page.histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the store's log.");
+        page.times(&[], &syncs);
+        let results = || RESULTS.into_iter().zip(&attempts);
+        page.counter("scheduler_schedule_attempts_total", "Pods that it has tried to place.");
+        results().for_each(|(result, times)| page.count(&[("result", result)], times.count()));
+        let help = "For each of them, the pass in which it was tried, with its writes.";
+        page.histogram("scheduler_scheduling_attempt_duration_seconds", help);
+        results().for_each(|(result, times)| page.times(&[("result", result)], times));
+        // So that a sum over all voters is right.
+        let pending = if self.store.standing().leads { pending(state) } else { [0; 3] };
+        page.gauge("scheduler_pending_pods", "Pods without a node; told by who leads.");
+        for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pending) {
+            page.count(&[("queue", queue)], pods);
+        }
+    }
+}
+
+/// As little of a pod as tells whether it waits: all of them are read.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Pod {
+    spec: Spec,
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Spec {
+    node_name: String,
+    scheduler_name: String,
+    scheduling_gates: Vec<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    phase: String,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Condition {
+    reason: String,
+}
+
+/// How many pods of our schedulers are yet to be tried, have gates, and fit nowhere.
+fn pending(state: &View) -> [u64; 3] {
+    let is_ours = |name: &str| {
+        let profile = ObjectKey::new(resources::SCHEDULER_PROFILES, "", name).storage_key();
+        [scheduler::NAME, scheduler::PACKING].contains(&name) || state.get(&profile).is_some()
+    };
+    let mut queues = [0; 3];
+    for record in state.range(&ObjectKey::prefix(&resources::PODS, None)) {
+        let Ok(Pod { spec, status }) = serde_json::from_slice(&record.value) else { continue };
+        if spec.node_name.is_empty() && status.phase == "Pending" && is_ours(&spec.scheduler_name) {
+            let fits_nowhere = status.conditions.iter().any(|it| it.reason == "Unschedulable");
+            let is_gated = !spec.scheduling_gates.is_empty();
+            queues[if is_gated { 1 } else { 2 * usize::from(fits_nowhere) }] += 1;
+        }
+    }
+    queues
+}
