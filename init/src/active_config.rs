@@ -203,6 +203,11 @@ impl ActiveConfig {
         Ok(())
     }
 
+    /// That one was undone is no news any more.
+    pub(crate) fn forget_undone(&mut self) {
+        self.status.undone = None;
+    }
+
     fn note_undone(&mut self, digest: &str, why: &str) {
         let undone = format!("config {digest} is undone: {why}");
         warn(&undone);

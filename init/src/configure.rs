@@ -40,6 +40,11 @@ pub(crate) fn take(
         None => vec![first(init, &new.config.machine)?],
         Some(old) => changes(init, old, &new.config, limit)?,
     };
+    if !dry_run && changes.is_empty() {
+        // Whoever applies the one in force has given up the other.
+        init.config.forget_undone();
+        init.broadcast(&Event::Config(init.config.status().clone()));
+    }
     if dry_run || changes.is_empty() {
         return Ok(Plan { digest, changes });
     }
@@ -148,8 +153,9 @@ pub(crate) fn tick(init: &mut Init) {
     }
     let failed = init.tune();
     if !failed.is_empty() && init.config.undo(&failed.join("; ")) {
-        // Neither network nor node have heard of it.
+        // Neither network nor node have run with it.
         init.tune();
+        init.broadcast(&Event::Config(init.config.status().clone()));
         return;
     }
     init.network.follow(init.config.get(), &mut init.modules.loader);

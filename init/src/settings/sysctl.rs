@@ -35,6 +35,8 @@ const SYSCTLS: &[Sysctl] = &[
     // Answers may leave by another link than questions came: strict checks would drop pods' traffic.
     Sysctl("net/ipv4/conf/all/rp_filter", "0"),
     Sysctl("net/ipv4/conf/default/rp_filter", "0"),
+    // Where large packets vanish, the machine's own connections go on with smaller ones: so it can tell the cluster of it.
+    Sysctl("net/ipv4/tcp_mtu_probing", "1"),
     // Pods may ping.
     Sysctl("net/ipv4/ping_group_range", "0 2147483647"),
 ];

@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use podium_init::config::MachineConfig;
 use podium_init::os_image::OsVersion;
 use podium_init::protocol::{
-    Client, ClientError, Event, NodeReport, Request, SOCKET, SlotsStatus, Status,
+    Client, ClientError, ConfigStatus, Event, NodeReport, Request, SOCKET, SlotsStatus, Status,
 };
 use tokio::sync::watch;
 
@@ -24,6 +24,10 @@ pub(crate) struct InitEvents {
     pub(crate) slots: watch::Receiver<SlotsStatus>,
     /// Whether the config stays: it is not on trial.
     pub(crate) config_stays: watch::Receiver<bool>,
+    /// What became of configs that are not in force.
+    pub(crate) config: watch::Receiver<ConfigStatus>,
+    /// Of the link that has the first address.
+    pub(crate) mtu_bytes: watch::Receiver<u32>,
 }
 
 /// Asks PID 1 for its config and status, once.
@@ -50,10 +54,16 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
     let (ending_tx, ending) = watch::channel(None);
     let (slots_tx, slots) = watch::channel(SlotsStatus::default());
     let (stays_tx, config_stays) = watch::channel(false);
+    let (config_tx, config) = watch::channel(ConfigStatus::default());
+    let (mtu_tx, mtu_bytes) = watch::channel(0);
     std::thread::Builder::new().name("machine".to_owned()).spawn(move || {
         loop {
             match events.wait() {
                 Ok(Event::Network(network)) => {
+                    let mut links = network.links.iter();
+                    let first =
+                        links.find(|it| it.addresses.iter().any(|it| !is_local(it.address)));
+                    mtu_tx.send_if_modified(|known| replace(known, first.map_or(0, |it| it.mtu)));
                     let all = network
                         .links
                         .iter()
@@ -72,6 +82,7 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
                 }
                 Ok(Event::Config(status)) => {
                     stays_tx.send_if_modified(|known| replace(known, !status.on_trial));
+                    config_tx.send_replace(status);
                 }
                 Ok(Event::ClockSet(_)) => {}
                 Err(error) => {
@@ -82,7 +93,7 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
             }
         }
     })?;
-    Ok(InitEvents { addresses, nameservers, ending, slots, config_stays })
+    Ok(InitEvents { addresses, nameservers, ending, slots, config_stays, config, mtu_bytes })
 }
 
 /// Tells PID 1, and so the console, how the node is.

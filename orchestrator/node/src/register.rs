@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use crate::overlay::Published;
 use crate::sinks;
+use crate::symptoms::Finding;
 use crate::tokens;
 use podium_api::client::{Refusal, SharedClient};
 
@@ -105,6 +106,8 @@ pub(crate) struct Registration {
     /// What its hardware and its config say of the Node. A taint cannot be taken back, so they wait until the config stays.
     pub(crate) marks: Marks,
     pub(crate) config_stays: watch::Receiver<bool>,
+    /// What is wrong with the machine: a condition each, for as long as it is so.
+    pub(crate) findings: watch::Receiver<Vec<Finding>>,
 }
 
 impl Registration {
@@ -130,6 +133,7 @@ impl Registration {
                 Ok(()) = self.addresses.changed() => {}
                 Ok(()) = self.os.changed() => {}
                 Ok(()) = self.config_stays.changed() => {}
+                Ok(()) = self.findings.changed() => {}
             }
         }
     }
@@ -298,7 +302,10 @@ impl Registration {
             condition(which.condition, on, (&format!("Kubelet{reason}"), message))
         };
         let ready = condition("Ready", true, ("KubeletReady", "the node runs pods"));
-        PRESSURES.iter().map(pressure).chain([ready]).collect()
+        let findings = self.findings.borrow();
+        let found =
+            findings.iter().map(|it| condition(it.condition, true, (it.reason, &it.message)));
+        PRESSURES.iter().map(pressure).chain(found).chain([ready]).collect()
     }
 
     fn machine(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {

@@ -76,8 +76,8 @@ pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -
 }
 
 /// The API, peers, the overlay's two kinds, and DHCP. A machine that led one of them to a pod could not even be told to end that pod.
-const MACHINE_PORTS: [(&str, i32); 5] =
-    [("TCP", 6443), ("TCP", 6444), ("UDP", 51820), ("UDP", 4789), ("UDP", 68)];
+const MACHINE_PORTS: [(&str, i32); 6] =
+    [("TCP", 6443), ("TCP", 6444), ("UDP", 6444), ("UDP", 51820), ("UDP", 4789), ("UDP", 68)];
 
 fn ports_free(spec: &PodSpec, room: &NodeRoom) -> Result<(), Refusal> {
     let mut led_away = host_ports(spec).into_iter().filter(|_| spec.host_network != Some(true));

@@ -1,0 +1,40 @@
+//! Where the node looks for what is wrong with its machine.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_agent::Agent;
+use podium_init::protocol::StateStatus;
+use tokio::sync::watch;
+
+use super::{Parts, STATE};
+use crate::symptoms::{Finding, Neighbours, Symptoms};
+
+impl Parts {
+    /// Looks from now on; the receiver has what is found.
+    pub(super) fn start_symptoms(&self, agent: Agent) -> watch::Receiver<Vec<Finding>> {
+        let factor = self.config.timings.factor.max(1);
+        let partition = match &self.machine_status.state {
+            StateStatus::Mounted { device, .. } => device.clone(),
+            // No node is started then.
+            _ => String::new(),
+        };
+        let symptoms = Symptoms {
+            factor,
+            neighbours: Neighbours::new(
+                self.name.clone(),
+                self.config.cluster.token.as_bytes(),
+                self.directory.clone(),
+                self.machine.mtu_bytes.clone(),
+                factor,
+            ),
+            state: (partition, Path::new(STATE).join("disk-trial")),
+            dns: Arc::clone(&self.dns),
+            config: self.machine.config.clone(),
+            agent,
+        };
+        let (found, findings) = watch::channel(Vec::new());
+        tokio::spawn(symptoms.run(found));
+        findings
+    }
+}

@@ -1,0 +1,111 @@
+//! Network cards and storage controllers on the PCI bus that nothing drives.
+//!
+//! What a server is not missed by is left out: wireless cards, floppies, the IDE controller that hypervisors have beside their own
+//! disks, and virtual functions of a card that is here itself.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::Finding;
+
+/// A line of the console has no room for more.
+const NAMED_MAX: usize = 4;
+
+/// One that needs a driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Device {
+    kind: &'static str,
+    /// Maker and model, as `8086:10d3`.
+    id: String,
+    /// As `0000:03:00.0`.
+    place: String,
+}
+
+/// The PCI bus. What a device is, is read once.
+pub(super) struct Bus {
+    folder: PathBuf,
+    known: BTreeMap<OsString, Option<Device>>,
+}
+
+impl Bus {
+    /// `sys`: where the kernel shows its devices.
+    pub(super) fn new(sys: &Path) -> Self {
+        Self { folder: sys.join("bus/pci/devices"), known: BTreeMap::new() }
+    }
+
+    /// As it is now.
+    pub(super) fn without_driver(&mut self) -> Vec<Device> {
+        let mut before = std::mem::take(&mut self.known);
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            let device = before.remove(&entry.file_name()).unwrap_or_else(|| read(&entry.path()));
+            self.known.insert(entry.file_name(), device);
+        }
+        let lacks = |it: &&Device| !self.folder.join(&it.place).join("driver").exists();
+        self.known.values().flatten().filter(lacks).cloned().collect()
+    }
+}
+
+fn read(folder: &Path) -> Option<Device> {
+    let number = |file: &str| {
+        let text = fs::read_to_string(folder.join(file)).ok()?;
+        u32::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok()
+    };
+    // Class and subclass (PCI Code and ID Assignment Specification, 1.2 and 1.3).
+    let kind = match number("class")? >> 8 {
+        0x0200 => "network card",
+        0x0100 | 0x0104..=0x0108 => "storage controller",
+        _ => return None,
+    };
+    let id = format!("{:04x}:{:04x}", number("vendor")?, number("device")?);
+    let place = folder.file_name()?.to_string_lossy().into_owned();
+    (!folder.join("physfn").exists()).then_some(Device { kind, id, place })
+}
+
+/// What is to be said of those without a driver.
+pub(super) fn judge(devices: &[Device]) -> Option<Finding> {
+    let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.place);
+    let mut names: Vec<String> = devices.iter().take(NAMED_MAX).map(name).collect();
+    if devices.len() > NAMED_MAX {
+        names.push(format!("{} more", devices.len() - NAMED_MAX));
+    }
+    (!devices.is_empty()).then(|| Finding {
+        condition: "DriverMissing",
+        reason: "DeviceWithoutDriver",
+        message: format!("it has no driver for {}", names.join(" and ")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cards_and_controllers_are_named_until_they_are_driven_or_gone() {
+        let sys = tempfile::tempdir().expect("a folder");
+        let at = |place: &str| sys.path().join("bus/pci/devices").join(place);
+        let plug = |place: &str, class: &str, more: &str| {
+            fs::create_dir_all(at(place).join(more)).expect("made");
+            for (file, text) in [("class", class), ("vendor", "0x10ec"), ("device", "0x0139")] {
+                fs::write(at(place).join(file), format!("{text}\n")).expect("written");
+            }
+        };
+        let mut bus = Bus::new(sys.path());
+        let mut said = || judge(&bus.without_driver()).map(|it| it.message);
+        plug("0000:00:01.0", "0x020000", "driver");
+        plug("0000:00:01.1", "0x020000", "physfn");
+        for (place, class) in [("a", "0x010180"), ("b", "0x028000"), ("c", "0x030000"), ("d", "")] {
+            plug(place, class, "power");
+        }
+        assert_eq!(said(), None);
+        plug("0000:01:00.0", "0x020000", "power");
+        plug("0000:02:00.0", "0x010400", "power");
+        let both = "it has no driver for the network card 10ec:0139 at 0000:01:00.0 \
+            and the storage controller 10ec:0139 at 0000:02:00.0";
+        assert_eq!(said().as_deref(), Some(both));
+        fs::create_dir(at("0000:01:00.0").join("driver")).expect("made");
+        fs::remove_dir_all(at("0000:02:00.0")).expect("removed");
+        assert_eq!(said(), None);
+    }
+}

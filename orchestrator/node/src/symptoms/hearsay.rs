@@ -1,0 +1,97 @@
+//! What the name server and PID 1 have found out, in the words of conditions. Pure.
+
+use podium_dns::Upstream;
+use podium_init::config::Problem;
+use podium_init::protocol::ConfigStatus;
+
+use super::Finding;
+
+/// A message names no more of anything…
+const NAMED_MAX: usize = 4;
+/// …and is no longer: the names of fields are the config's.
+const LETTERS_MAX: usize = 600;
+
+/// Those that were asked and do not answer.
+pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<Finding> {
+    let is_own = |it: &&Upstream| it.domains.iter().any(|domain| domain == ".");
+    let is_silent = |it: &&Upstream| it.silent_since.is_some();
+    let name = |it: &Upstream| match it.domains.first().filter(|_| !is_own(&it)) {
+        Some(domain) => format!("{} (for {domain})", it.address.ip()),
+        None => it.address.ip().to_string(),
+    };
+    let names: Vec<String> = upstreams.iter().filter(is_silent).take(NAMED_MAX).map(name).collect();
+    let who = match names.as_slice() {
+        [] => return None,
+        [one] => format!("its nameserver {one} does not answer"),
+        all => format!("its nameservers {} do not answer", all.join(" and ")),
+    };
+    let own = || upstreams.iter().filter(is_own);
+    let (reason, message) = if own().count() > 0 && own().all(|it| is_silent(&it)) {
+        ("AllSilent", format!("{who}, so its pods find no names outside the cluster"))
+    } else {
+        ("SomeSilent", who)
+    };
+    Some(Finding { condition: "NameserversSilent", reason, message })
+}
+
+/// A config that the machine was to have, and has not. What is wrong with a field may quote a secret, so only its place is told.
+pub(super) fn config(status: &ConfigStatus) -> Option<Finding> {
+    let place = |problem: &Problem| {
+        let field = if problem.field.is_empty() { "the document" } else { &problem.field };
+        problem.line.map_or_else(|| field.to_owned(), |line| format!("{field} (line {line})"))
+    };
+    let places: Vec<String> = status.problems.iter().take(NAMED_MAX).map(place).collect();
+    let (reason, message) = match &status.undone {
+        Some(undone) => ("ConfigUndone", undone.clone()),
+        None if places.is_empty() => return None,
+        None => {
+            let places = places.join(" and ");
+            ("ConfigInvalid", format!("the config that it found at its boot is wrong in {places}"))
+        }
+    };
+    let message = message.chars().take(LETTERS_MAX).collect();
+    Some(Finding { condition: "ConfigRefused", reason, message })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn silent_nameservers_are_named_and_whether_one_is_left() {
+        let upstream = |last: u8, domain: &str, silent: bool| Upstream {
+            address: ([10, 0, 0, last], 53).into(),
+            domains: vec![domain.to_owned()],
+            asked: 1,
+            unanswered: silent.into(),
+            silent_since: silent.then(Instant::now),
+            loops: false,
+        };
+        let said = |all: &[Upstream]| nameservers(all).map(|it| it.message).unwrap_or_default();
+        assert_eq!(said(&[upstream(1, ".", false)]), "");
+        assert_eq!(
+            said(&[upstream(1, ".", true), upstream(2, ".", false), upstream(3, "corp", true)]),
+            "its nameservers 10.0.0.1 and 10.0.0.3 (for corp) do not answer"
+        );
+        assert_eq!(
+            said(&[upstream(1, ".", true), upstream(3, "corp", false)]),
+            "its nameserver 10.0.0.1 does not answer, so its pods find no names outside the cluster"
+        );
+    }
+
+    #[test]
+    fn a_config_that_is_not_in_force_is_told_without_its_values() {
+        let mut status = ConfigStatus::default();
+        assert_eq!(config(&status), None);
+        let reason = "must be longer, found \"hunter2\"".to_owned();
+        status.problems = vec![Problem { field: "cluster.token".into(), line: Some(4), reason }];
+        assert_eq!(
+            config(&status).expect("a finding").message,
+            "the config that it found at its boot is wrong in cluster.token (line 4)"
+        );
+        status.undone = Some("config 0a1b is undone: it was not confirmed within 40 s".to_owned());
+        assert_eq!(config(&status).map(|it| it.message), status.undone);
+    }
+}
