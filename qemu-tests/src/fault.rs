@@ -1,7 +1,7 @@
 //! What can be done to a rig's machines and links, as one type that the command line and the tests share.
 
 use anyhow::Context as _;
-use podium_switch::{LinkCondition, PortId};
+use podium_switch::{LinkCondition, MacAddress, PortId};
 use serde::{Deserialize, Serialize};
 
 use crate::Cluster;
@@ -28,6 +28,14 @@ pub enum Fault {
     Clock(u16, Option<String>),
     /// The rig's time, which machines are told by SNTP, is so many milliseconds from the host's; `None`: they are not told.
     Time(Option<i64>),
+    /// One machine is told a time that is so many milliseconds from the rig's, and follows it when it next asks.
+    Skew(u16, i64),
+    /// Whether the rig's name server answers.
+    Names(bool),
+    /// The machine's disk does so many reads and writes a second, until it is switched off; `None`: as many as it can.
+    SlowDisk(u16, Option<u32>),
+    /// Whether the machine has a network card for which no image has a driver.
+    StrangeCard(u16, bool),
     /// The machine, which is off, gets a blank disk.
     ReplaceDisk(u16),
     /// DHCP has another address for every machine, which learns of it at its next boot.
@@ -56,6 +64,13 @@ impl Cluster {
                 Ok(())
             }
             Fault::Time(offset_milliseconds) => self.set_time(*offset_milliseconds),
+            Fault::Skew(index, milliseconds) => {
+                self.existing(*index)?;
+                Ok(self.switch().set_skew(MacAddress::of_vm(*index), *milliseconds)?)
+            }
+            Fault::Names(answers) => Ok(self.switch().set_names(*answers)?),
+            Fault::SlowDisk(index, requests) => self.existing(*index)?.throttle_disk(*requests),
+            Fault::StrangeCard(index, there) => self.existing(*index)?.set_strange_card(*there),
             Fault::ReplaceDisk(index) => self.existing(*index)?.blank_disk(),
             Fault::Readdress => self.readdress(),
         }

@@ -90,6 +90,8 @@ pub enum LinkFault {
     Duplicate(Path, u16),
     /// Frames are held back until others have overtaken them, so many of a thousand.
     Reorder(Path, u16),
+    /// Packets of more than so many bytes vanish, and nobody is told.
+    Mtu(Path, u16),
     /// Machines of different groups do not reach each other. Those that no group names are a group of their own, and all reach
     /// the host if no group names it. Another partition before is over.
     Partition(Vec<Vec<End>>),
@@ -149,6 +151,9 @@ impl Links {
             LinkFault::Reorder(path, rate) => {
                 let rate = per_mille(*rate)?;
                 self.change(path, |link| link.reorder_per_mille = rate, &mut changes)?;
+            }
+            LinkFault::Mtu(path, bytes) => {
+                self.change(path, |link| link.mtu_bytes = Some(*bytes), &mut changes)?;
             }
             LinkFault::Partition(groups) => self.partition(groups, &mut changes)?,
             LinkFault::Isolate(index) => {
@@ -265,6 +270,7 @@ fn faults(from: End, to: End, link: &LinkCondition) -> Vec<LinkFault> {
         (loss > 0, LinkFault::Loss(path, loss)),
         (duplicate > 0, LinkFault::Duplicate(path, duplicate)),
         (reorder > 0, LinkFault::Reorder(path, reorder)),
+        (link.mtu_bytes.is_some(), LinkFault::Mtu(path, link.mtu_bytes.unwrap_or_default())),
     ];
     all.into_iter().filter_map(|(there, fault)| there.then_some(fault)).collect()
 }
@@ -291,6 +297,7 @@ pub fn describe(condition: &LinkCondition) -> String {
         rate(condition.loss_per_mille, "lost"),
         rate(condition.duplicate_per_mille, "doubled"),
         rate(condition.reorder_per_mille, "out of order"),
+        condition.mtu_bytes.map(|bytes| format!("nothing above {bytes} bytes")),
     ];
     let words: Vec<String> = words.into_iter().flatten().collect();
     if words.is_empty() { "good".to_owned() } else { words.join(", ") }
@@ -382,6 +389,7 @@ mod tests {
             LinkFault::Loss(between(N1, N2), 5),
             LinkFault::Duplicate(host, 10),
             LinkFault::Reorder(host, 20),
+            LinkFault::Mtu(host, 1400),
         ] {
             links.apply(&fault).expect("a fault");
         }

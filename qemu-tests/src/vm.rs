@@ -2,6 +2,7 @@
 
 mod board;
 mod eraser;
+mod flaws;
 
 use std::ffi::OsString;
 use std::net::Ipv4Addr;

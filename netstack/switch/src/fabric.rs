@@ -113,7 +113,7 @@ impl Fabric {
         out: &mut Vec<Delivery>,
     ) {
         let copies = match self.links.get_mut(&(from, to)) {
-            Some(link) => link.copies(),
+            Some(link) => link.copies(frame),
             None => [Some(Duration::ZERO), None],
         };
         for delay in copies.into_iter().flatten() {

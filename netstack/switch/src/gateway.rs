@@ -3,7 +3,7 @@
 //! It is a smoltcp interface whose wire is two queues. [`Gateway::turn`] does everything that can be done now; the caller
 //! waits for the descriptors and the time that the gateway names.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -17,7 +17,7 @@ use smoltcp::wire::{EthernetAddress, IpAddress, IpCidr, IpEndpoint, IpListenEndp
 use crate::flow::Flow;
 use crate::gateway::wire::Wire;
 use crate::names::{self, Answer};
-use crate::{OutsidePort, SwitchConfig, dhcp, sntp};
+use crate::{MacAddress, OutsidePort, SwitchConfig, dhcp, sntp};
 
 mod wire;
 
@@ -96,6 +96,9 @@ pub(crate) struct Gateway {
     time_socket: SocketHandle,
     /// From the host's time to the one that is told; without it questions are not answered.
     time_offset_milliseconds: Option<i64>,
+    /// What is added to that for single machines.
+    skews_milliseconds: BTreeMap<MacAddress, i64>,
+    answers_names: bool,
     upstream: Option<UdpSocket>,
     relayed: VecDeque<Relayed>,
     outside: Vec<Outside>,
@@ -146,6 +149,8 @@ impl Gateway {
             dns_socket,
             time_socket,
             time_offset_milliseconds: Some(0),
+            skews_milliseconds: BTreeMap::new(),
+            answers_names: true,
             upstream: config.upstream.map(connect_upstream).transpose()?,
             relayed: VecDeque::new(),
             forwards: Vec::new(),
@@ -184,6 +189,16 @@ impl Gateway {
     /// Tells another time from now on, so many milliseconds from the host's, or none.
     pub(crate) fn set_time(&mut self, offset_milliseconds: Option<i64>) {
         self.time_offset_milliseconds = offset_milliseconds;
+    }
+
+    /// Tells one machine a time that is so many milliseconds from that of the others.
+    pub(crate) fn set_skew(&mut self, machine: MacAddress, milliseconds: i64) {
+        self.skews_milliseconds.insert(machine, milliseconds);
+    }
+
+    /// Whether questions for names are answered.
+    pub(crate) fn set_names(&mut self, answers: bool) {
+        self.answers_names = answers;
     }
 
     /// A frame that the fabric brings.
@@ -259,7 +274,10 @@ impl Gateway {
     fn tell_time(&mut self) {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.time_socket);
         while let Ok((question, from)) = socket.recv() {
-            let now = self.time_offset_milliseconds.map(sntp::time);
+            let mut leases = self.dhcp.leases().iter();
+            let asker = leases.find(|it| IpAddress::Ipv4(it.address) == from.endpoint.addr);
+            let skew = asker.and_then(|it| self.skews_milliseconds.get(&it.mac)).unwrap_or(&0);
+            let now = self.time_offset_milliseconds.map(|it| sntp::time(it.saturating_add(*skew)));
             if let Some(answer) = now.and_then(|now| sntp::answer(question, now)) {
                 let _ = socket.send_slice(&answer, from.endpoint);
             }
@@ -269,6 +287,9 @@ impl Gateway {
     fn answer_names(&mut self) {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.dns_socket);
         while let Ok((query, from)) = socket.recv() {
+            if !self.answers_names {
+                continue;
+            }
             let reply = match names::answer(query, &self.names) {
                 Answer::Reply(reply) => Some(reply),
                 Answer::Nothing => None,

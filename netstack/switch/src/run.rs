@@ -16,7 +16,7 @@ use crate::dhcp::Lease;
 use crate::fabric::{Delivery, Fabric, LinkCondition, PortId};
 use crate::gateway::Gateway;
 use crate::port::Port;
-use crate::{PortConfig, SwitchConfig};
+use crate::{MacAddress, PortConfig, SwitchConfig};
 
 /// The largest datagram that QEMU sends: a full-sized frame of a card with offloads on.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024 + 64;
@@ -54,6 +54,8 @@ enum Command {
     Condition(PortId, PortId, LinkCondition),
     Lease(Vec<Lease>),
     Time(Option<i64>),
+    Skew(MacAddress, i64),
+    Names(bool),
     Record(Recorder),
     Stop,
 }
@@ -169,6 +171,22 @@ impl Switch {
         self.order(Command::Time(offset_milliseconds))
     }
 
+    /// Has the gateway tell one machine a time that is so many milliseconds from what it tells the others.
+    ///
+    /// # Errors
+    /// The switch has stopped.
+    pub fn set_skew(&self, machine: MacAddress, milliseconds: i64) -> Result<(), SwitchError> {
+        self.order(Command::Skew(machine, milliseconds))
+    }
+
+    /// Whether the gateway answers questions for names, as it does at first, or says nothing.
+    ///
+    /// # Errors
+    /// The switch has stopped.
+    pub fn set_names(&self, answers: bool) -> Result<(), SwitchError> {
+        self.order(Command::Names(answers))
+    }
+
     /// Captures what passes between two of `ports` from now on, until the capture is dropped.
     ///
     /// # Errors
@@ -249,6 +267,8 @@ impl Worker {
                 }
                 Ok(Command::Lease(leases)) => self.gateway.lease_anew(leases),
                 Ok(Command::Time(offset)) => self.gateway.set_time(offset),
+                Ok(Command::Skew(machine, by)) => self.gateway.set_skew(machine, by),
+                Ok(Command::Names(answers)) => self.gateway.set_names(answers),
                 Ok(Command::Record(recorder)) => self.recorders.push(recorder),
                 Err(mpsc::TryRecvError::Empty) => return true,
                 Ok(Command::Stop) | Err(mpsc::TryRecvError::Disconnected) => return false,

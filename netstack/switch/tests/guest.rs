@@ -284,7 +284,9 @@ fn a_vm_resolves_the_rigs_names() {
 fn a_vm_is_told_the_rigs_time() {
     const DAY: u64 = 86_400;
     let mut guest = Guest::boot(Vec::new());
-    guest.switch.set_time(Some(86_400_000)).expect("another time");
+    guest.switch.set_time(Some(90_000_000)).expect("another time");
+    guest.switch.set_skew(MacAddress::of_vm(0), -3_600_000).expect("and its own");
+    guest.switch.set_skew(MacAddress::of_vm(1), 600_000).expect("and another machine's");
     let buffer = || udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 4], vec![0; 1024]);
     let handle = guest.sockets.add(udp::Socket::new(buffer(), buffer()));
     let mut question = [0; 48];

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::flaws::{CARD, SLOT, STRANGE};
 use crate::process::Child;
 
 /// Debian's OVMF, the 4 MiB build.
@@ -29,6 +30,10 @@ pub struct Board {
     pub secure_boot: bool,
     /// The folder of its TPM's memory; another folder is another TPM.
     pub tpm: Option<PathBuf>,
+    /// Whether it has a slot for a card that comes and goes while it runs.
+    pub slot: bool,
+    /// Whether it has a network card for which no image has a driver.
+    pub strange_card: bool,
 }
 
 /// What a drive hangs on.
@@ -64,6 +69,8 @@ impl Default for Board {
             screen: false,
             secure_boot: false,
             tpm: None,
+            slot: false,
+            strange_card: false,
         }
     }
 }
@@ -119,6 +126,13 @@ impl Board {
             all.push(("-chardev", format!("socket,id=tpm,path={}", tpm.display())));
             all.push(("-tpmdev", "emulator,id=tpm,chardev=tpm".to_owned()));
             all.push(("-device", "tpm-tis,tpmdev=tpm".to_owned()));
+        }
+        if self.slot {
+            all.push(("-device", format!("pcie-root-port,id={SLOT},chassis=1")));
+        }
+        if self.strange_card {
+            let bus = if self.slot { SLOT } else { "pcie.0" };
+            all.push(("-device", format!("{STRANGE},id={CARD},bus={bus},romfile=")));
         }
         all
     }

@@ -23,11 +23,16 @@ pub struct LinkCondition {
     pub duplicate_per_mille: u16,
     /// Of a thousand frames, how many are held back until later ones have overtaken them.
     pub reorder_per_mille: u16,
+    /// Frames that carry more than this vanish, and nobody is told.
+    pub mtu_bytes: Option<u16>,
 }
 
 /// How long a reordered frame is held back. An emulated machine answers within 2 to 6 ms, so several frames of a conversation
 /// overtake it; TCP's first retransmission comes after 200 ms.
 const HELD_BACK: Duration = Duration::from_millis(20);
+
+/// Two addresses and a type, which an MTU does not count.
+const HEADER_BYTES: usize = 14;
 
 /// One direction between two ports.
 #[derive(Debug)]
@@ -43,9 +48,13 @@ impl Link {
     }
 
     /// How late each copy of the next frame is; without copies the frame is lost.
-    pub(super) fn copies(&mut self) -> [Option<Duration>; 2] {
+    pub(super) fn copies(&mut self, frame: &[u8]) -> [Option<Duration>; 2] {
         let condition = self.condition;
-        if condition.cut || self.happens(condition.loss_per_mille) {
+        let is_too_large = |mtu: u16| frame.len() > HEADER_BYTES + usize::from(mtu);
+        if condition.cut
+            || condition.mtu_bytes.is_some_and(is_too_large)
+            || self.happens(condition.loss_per_mille)
+        {
             return [None, None];
         }
         let twice = self.happens(condition.duplicate_per_mille);

@@ -10,6 +10,7 @@ const GOOD: LinkCondition = LinkCondition {
     loss_per_mille: 0,
     duplicate_per_mille: 0,
     reorder_per_mille: 0,
+    mtu_bytes: None,
 };
 const CUT: LinkCondition = LinkCondition { cut: true, ..GOOD };
 /// 239.255.64.44, by which machines announce themselves, as an Ethernet group (RFC 1112, 6.4).
@@ -129,6 +130,15 @@ fn a_cut_loses_what_is_on_its_way_on_that_link_alone() {
     let mut out = Vec::new();
     fabric.release(NOW + Duration::from_secs(1), &mut out);
     assert_eq!(out.iter().map(|delivery| delivery.to.0).collect::<Vec<_>>(), [2]);
+}
+
+#[test]
+fn a_link_with_an_mtu_loses_what_is_one_byte_larger() {
+    let mut fabric = Fabric::new(3, 7);
+    fabric.set_condition(PortId(0), PortId(1), LinkCondition { mtu_bytes: Some(1400), ..GOOD });
+    let packet = |bytes| [frame(0xff, 1), vec![0; bytes]].concat();
+    assert_eq!(receive(&mut fabric, 0, &packet(1400)), [1, 2]);
+    assert_eq!(receive(&mut fabric, 0, &packet(1401)), [2]);
 }
 
 #[test]
