@@ -35,6 +35,8 @@ pub struct Registry {
     process: Option<Child>,
     /// More registries whose images it serves.
     hosts: BTreeSet<String>,
+    /// The file of those who may ask it, if not everybody may.
+    users: Option<PathBuf>,
 }
 
 impl Registry {
@@ -44,6 +46,30 @@ impl Registry {
     /// # Errors
     /// A Debian package cannot be had, or the registry does not start; its words are in the error.
     pub fn start(cache: &Path, folder: &Path, gateway: Ipv4Addr) -> anyhow::Result<Self> {
+        let registry = Self::open(cache, folder, gateway, None)?;
+        registry.load()?;
+        Ok(registry)
+    }
+
+    /// Starts one that serves what others load into `folder`, but only to the users of a file as `htpasswd -B` writes it.
+    ///
+    /// # Errors
+    /// As of [`Registry::start`].
+    pub fn start_private(
+        cache: &Path,
+        folder: &Path,
+        gateway: Ipv4Addr,
+        users: &Path,
+    ) -> anyhow::Result<Self> {
+        Self::open(cache, folder, gateway, Some(users.to_owned()))
+    }
+
+    fn open(
+        cache: &Path,
+        folder: &Path,
+        gateway: Ipv4Addr,
+        users: Option<PathBuf>,
+    ) -> anyhow::Result<Self> {
         std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
         let ca_pem = authority(folder, gateway)?;
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
@@ -55,12 +81,12 @@ impl Registry {
             ca_pem,
             process: None,
             hosts: MIRRORED.map(str::to_owned).into(),
+            users,
         };
         // None, if no archive was ever loaded.
         let more = std::fs::read_to_string(registry.hosts_file()).unwrap_or_default();
         registry.hosts.extend(more.lines().map(str::to_owned));
         registry.switch_on()?;
-        registry.load()?;
         Ok(registry)
     }
 
@@ -116,7 +142,8 @@ impl Registry {
         let mut process = Child::spawn(command)?;
         let https = Https::new(self.address, "127.0.0.1", &self.ca_pem)?;
         let deadline = Instant::now() + START_DEADLINE;
-        while !https.get("/v2/").is_ok_and(|answer| answer.status == 200) {
+        let up = if self.users.is_some() { 401 } else { 200 };
+        while !https.get("/v2/").is_ok_and(|answer| answer.status == up) {
             if process.wait_for(Duration::from_millis(20))?.is_some() || Instant::now() > deadline {
                 let said = std::fs::read_to_string(&said).unwrap_or_default();
                 bail!("the registry does not start: {}", said.trim());
@@ -134,7 +161,7 @@ impl Registry {
     fn configuration(&self) -> String {
         let path = |name: &str| self.folder.join(name).display().to_string();
         // JSON is YAML, and quotes paths rightly.
-        serde_json::json!({
+        let mut configuration = serde_json::json!({
             "version": 0.1,
             "log": { "level": "warn" },
             "storage": { "filesystem": { "rootdirectory": path("data") } },
@@ -142,8 +169,12 @@ impl Registry {
                 "addr": self.address.to_string(),
                 "tls": { "certificate": path("registry.crt"), "key": path("registry.key") },
             },
-        })
-        .to_string()
+        });
+        if let Some(users) = &self.users {
+            configuration["auth"] =
+                serde_json::json!({"htpasswd": {"realm": "rig", "path": users}});
+        }
+        configuration.to_string()
     }
 
     /// Loads an image, whatever its tags have meant before.
