@@ -7,6 +7,7 @@
 pub mod certificate;
 pub mod certificate_request;
 mod node;
+pub(crate) mod pass;
 pub mod person;
 pub mod rbac;
 mod rules;

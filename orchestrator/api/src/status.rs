@@ -138,6 +138,12 @@ impl Status {
         Self::new(403, "Forbidden", format!("{subject} is forbidden: {why}")).about(resource, name)
     }
 
+    /// Something may not be done, whatever roles say.
+    #[must_use]
+    pub fn not_allowed(why: &str) -> Self {
+        Self::new(403, "Forbidden", format!("forbidden: {why}"))
+    }
+
     /// A path that is not a resource may not be read.
     #[must_use]
     pub fn forbidden_path(user: &str, verb: &str, path: &str) -> Self {

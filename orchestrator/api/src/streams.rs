@@ -19,7 +19,7 @@ pub type Reader = Pin<Box<dyn AsyncRead + Send>>;
 /// A place that bytes go to. Shutting it down is the end of the container's input.
 pub type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// The containers of pods, as far as their streams go.
+/// The containers of pods, as far as their streams go. What an implementation leaves out is refused.
 pub trait PodStreams: Send + Sync {
     /// The log of a container, from where `options` says. With `follow` the stream ends when the container is gone;
     /// dropping it ends the work. An error in the middle ends the answer.
@@ -28,34 +28,48 @@ pub trait PodStreams: Send + Sync {
     /// empty if there was none, and the container need not be named if it had only one.
     fn logs<'a>(
         &'a self,
-        pod: &'a Value,
-        options: LogOptions,
-    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>>;
+        _pod: &'a Value,
+        _options: LogOptions,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
+        refuse()
+    }
 
     /// Runs a program in a container. Dropping the session ends the connection, not necessarily the program.
     fn exec<'a>(
         &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>>;
+        _pod: &'a Value,
+        _request: ExecRequest,
+    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
+        refuse()
+    }
 
     /// Joins the streams of a container's own program; `request.command` is empty.
     fn attach<'a>(
         &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>>;
+        _pod: &'a Value,
+        _request: ExecRequest,
+    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
+        refuse()
+    }
 
     /// Connects to a port as the pod's own programs do, at its loopback address.
     fn connect<'a>(
         &'a self,
-        pod: &'a Value,
-        port: u16,
-    ) -> BoxFuture<'a, Result<Connection, Status>>;
+        _pod: &'a Value,
+        _port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
+        refuse()
+    }
 
     /// Connects to a port at the pod's own address, as others in the cluster do. What listens at its loopback address alone is
     /// not found, and nothing that is not the pod's, whatever its object says.
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>>;
+    fn reach<'a>(
+        &'a self,
+        _pod: &'a Value,
+        _port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
+        refuse()
+    }
 }
 
 /// A connection to a pod's port. Dropping both ends closes it.
@@ -149,42 +163,8 @@ pub enum ExecExit {
 #[derive(Debug, Default)]
 pub struct NoPodStreams;
 
-impl NoPodStreams {
-    fn refuse<T: Send>() -> BoxFuture<'static, Result<T, Status>> {
-        Box::pin(async { Err(Status::service_unavailable("this server runs no containers")) })
-    }
-}
+impl PodStreams for NoPodStreams {}
 
-impl PodStreams for NoPodStreams {
-    fn logs<'a>(
-        &'a self,
-        _: &'a Value,
-        _: LogOptions,
-    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
-        Self::refuse()
-    }
-
-    fn exec<'a>(
-        &'a self,
-        _: &'a Value,
-        _: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        Self::refuse()
-    }
-
-    fn attach<'a>(
-        &'a self,
-        _: &'a Value,
-        _: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        Self::refuse()
-    }
-
-    fn connect<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
-        Self::refuse()
-    }
-
-    fn reach<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
-        Self::refuse()
-    }
+fn refuse<T: Send>() -> BoxFuture<'static, Result<T, Status>> {
+    Box::pin(async { Err(Status::service_unavailable("this server runs no containers")) })
 }

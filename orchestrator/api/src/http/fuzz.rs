@@ -8,12 +8,14 @@ use podium_types::schema::FieldValidation;
 use podium_types::selector::{FieldSelector, LabelSelector};
 use podium_types::{Kind, Resource, custom, kinds, strategy, validation};
 
-use super::query::Query;
-use super::route::Route;
-use super::{body, proxy, spdy};
 use crate::pipeline::Input;
 use crate::pipeline::decode::decode;
 use crate::registry::Resources;
+
+use super::forms::body;
+use super::query::Query;
+use super::route::Route;
+use super::streams::{proxy, spdy};
 
 const OBJECTS: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use podium_limits::Shares;
 
-use super::clients::Memory;
-use super::limits::{BODY_WEIGHT, WATCH_BYTES};
+use super::connection::clients::Memory;
+use super::connection::limits::{BODY_WEIGHT, WATCH_BYTES};
 
 /// What an event takes beside its object.
 const EVENT_BYTES: usize = 256;

@@ -8,13 +8,15 @@ use hyper::body::{Body, Incoming};
 use podium_types::schema::weight;
 use tokio::time::timeout;
 
-use super::clients::Memory;
-use super::limits::{BODY_BYTES, BODY_WEIGHT, REFUSED_BYTES, REFUSED_STRANGER_BYTES};
-use super::{Context, Server, body};
 use crate::audit::notes::note;
 use crate::auth::User;
 use crate::pipeline::Target;
 use crate::status::Status;
+
+use super::connection::clients::Memory;
+use super::connection::limits::{BODY_BYTES, BODY_WEIGHT, REFUSED_BYTES, REFUSED_STRANGER_BYTES};
+use super::forms::body;
+use super::{Context, Server};
 
 impl Server {
     /// The whole body of a request, if its user may make it.

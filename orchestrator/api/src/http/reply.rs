@@ -12,9 +12,10 @@ use hyper::body::Frame;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::negotiate::Encoding;
 use crate::audit::notes::note;
 use crate::status::Status;
+
+use super::forms::negotiate::Encoding;
 
 /// The body of every answer.
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;

@@ -3,12 +3,29 @@
 use std::sync::Arc;
 
 use http::Method;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 
 use super::reply::{self, Reply};
 use super::resource::list_options;
 use super::route::ResourcePath;
 use super::{Context, Server};
 use crate::status::Status;
+
+/// Looks that are taken at once; others wait in line.
+static LOOKS: Semaphore = Semaphore::const_new(2);
+
+/// Takes a look off the async workers. It keeps its place to its end, also if who asked has gone.
+async fn aside<T: Send + 'static>(
+    look: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let place = LOOKS.acquire().await.map_err(Status::internal)?;
+    let taken = spawn_blocking(move || {
+        let _place = place;
+        look()
+    });
+    taken.await.map_err(Status::internal)?
+}
 
 impl Server {
     pub(super) async fn troubles(
@@ -22,11 +39,12 @@ impl Server {
         let target = path.target();
         let view = self.view(context, &target)?;
         if !path.name.is_empty() {
-            let trouble = self.pipeline.trouble(context.user, &target).await?;
+            let look = self.pipeline.trouble(context.user, &target).await?;
+            let trouble = aside(look).await?;
             return Ok(view.object(200, Some(&path.resource), &trouble));
         }
-        let listing =
-            self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
+        let look = self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
+        let listing = aside(look).await?;
         let more = listing.remaining.map(|more| format!("{more} more troubles are left out"));
         let mut reply = view.list(Arc::clone(&path.resource), listing);
         reply::warn(&mut reply, more.as_slice());

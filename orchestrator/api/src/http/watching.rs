@@ -15,13 +15,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_tungstenite::tungstenite::Message;
 
-use super::quiet::Quiet;
-use super::reply::{self, Reply};
-use super::shape::View;
-use super::websocket;
 use crate::pipeline::{WatchEvent, Watcher};
 use crate::seams::Clock;
 use crate::status::Status;
+
+use super::forms::shape::View;
+use super::quiet::Quiet;
+use super::reply::{self, Reply};
+use super::streams::websocket;
 
 /// How often a client that takes bookmarks gets one. Kubernetes sends one a minute; a client that comes back after a cut
 /// has at most this much to see again.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use futures::future::{Either, select};
+use jiff::Timestamp;
 use podium_store::View;
 use podium_types::selector::{FieldSelector, LabelSelector};
 use podium_why::{Look, State, Trouble, Unanswered};
@@ -15,11 +16,16 @@ use crate::auth::{Attributes, Decision, Subject, User};
 use crate::seams::Silence;
 use crate::status::Status;
 
+/// A look that is allowed and not yet taken. It may compute for long: the caller chooses the thread.
+pub(crate) type Looking<T> = Box<dyn FnOnce() -> Result<T, Status> + Send>;
+
 /// What a look is made of.
 struct Sight {
     view: View,
     silence: Option<Silence>,
     sees_all: bool,
+    now: Timestamp,
+    store_is_full: bool,
 }
 
 impl State for Sight {
@@ -35,17 +41,22 @@ impl State for Sight {
 
 impl Pipeline {
     /// How the object is that the target's name stands for.
-    pub(crate) async fn trouble(&self, user: &User, target: &Target<'_>) -> Result<Served, Status> {
+    pub(crate) async fn trouble(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+    ) -> Result<Looking<Served>, Status> {
         self.authorize_target(user, "get", target).await?;
-        let (sight, names) = (self.sight(user, target).await?, &target.resource.names);
-        match self.look(&sight).at(target.namespace, target.name) {
-            Ok(trouble) => Ok(Served::made(Arc::clone(&target.resource), trouble.to_object())),
-            Err(Unanswered::NotFound) => Err(Status::not_found(names, target.name)),
+        let (sight, resource) = (self.sight(user, target).await?, Arc::clone(&target.resource));
+        let (namespace, name) = (target.namespace.to_owned(), target.name.to_owned());
+        Ok(Box::new(move || match sight.look().at(&namespace, &name) {
+            Ok(trouble) => Ok(Served::made(resource, trouble.to_object())),
+            Err(Unanswered::NotFound) => Err(Status::not_found(&resource.names, &name)),
             Err(Unanswered::Hidden) => {
                 let why = "those of the whole cluster are for who may list the troubles of all namespaces";
-                Err(Status::forbidden(names, target.name, why))
+                Err(Status::forbidden(&resource.names, &name, why))
             }
-        }
+        }))
     }
 
     /// What is not fine, in one page. `remaining` says how many were left out.
@@ -54,22 +65,25 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         options: &ListOptions,
-    ) -> Result<Listing, Status> {
+    ) -> Result<Looking<Listing>, Status> {
         self.authorize_target(user, "list", target).await?;
         let labels = LabelSelector::parse(&options.label_selector);
         let labels = labels.map_err(|error| Status::bad_request(error.to_string()))?;
         let fields = FieldSelector::parse(&target.resource, &options.field_selector);
         let fields = fields.map_err(|error| Status::bad_request(error.to_string()))?;
         let sight = self.sight(user, target).await?;
-        let survey = self.look(&sight).survey(target.namespace);
-        let objects = survey.troubles.iter().map(Trouble::to_object);
-        let selected = objects.filter(|it| labels.matches(it) && fields.matches(it));
-        Ok(Listing {
-            items: selected.map(|it| Served::made(Arc::clone(&target.resource), it)).collect(),
-            revision: sight.view.revision().0,
-            continue_token: None,
-            remaining: (survey.more > 0).then_some(survey.more as u64),
-        })
+        let (resource, namespace) = (Arc::clone(&target.resource), target.namespace.to_owned());
+        Ok(Box::new(move || {
+            let survey = sight.look().survey(&namespace);
+            let objects = survey.troubles.iter().map(Trouble::to_object);
+            let selected = objects.filter(|it| labels.matches(it) && fields.matches(it));
+            Ok(Listing {
+                items: selected.map(|it| Served::made(Arc::clone(&resource), it)).collect(),
+                revision: sight.view.revision().0,
+                continue_token: None,
+                remaining: (survey.more > 0).then_some(survey.more as u64),
+            })
+        }))
     }
 
     async fn sight(&self, user: &User, target: &Target<'_>) -> Result<Sight, Status> {
@@ -94,16 +108,19 @@ impl Pipeline {
             Ok(view) => (view, None),
             Err(silence) => (self.store.local(), Some(silence)),
         };
-        Ok(Sight { view, silence, sees_all: decision == Decision::Allow })
+        let (now, store_is_full) = (self.now().wall, !self.has_room());
+        Ok(Sight { view, silence, sees_all: decision == Decision::Allow, now, store_is_full })
     }
+}
 
-    fn look<'a>(&self, sight: &'a Sight) -> Look<'a> {
+impl Sight {
+    fn look(&self) -> Look<'_> {
         Look {
-            state: sight,
-            now: self.now().wall,
-            sees_all: sight.sees_all,
-            leaderless: sight.silence.as_ref().map(|it| (it.since, &*it.why)),
-            store_is_full: !self.has_room(),
+            state: self,
+            now: self.now,
+            sees_all: self.sees_all,
+            leaderless: self.silence.as_ref().map(|it| (it.since, &*it.why)),
+            store_is_full: self.store_is_full,
         }
     }
 }

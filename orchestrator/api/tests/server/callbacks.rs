@@ -14,38 +14,6 @@ const PATIENCE: Patience = Patience { time: DEADLINE, answer_bytes: 1024 * 1024 
 pub(super) struct Here;
 
 impl PodStreams for Here {
-    fn logs<'a>(
-        &'a self,
-        pod: &'a Value,
-        options: LogOptions,
-    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
-        NoPodStreams.logs(pod, options)
-    }
-
-    fn exec<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.exec(pod, request)
-    }
-
-    fn attach<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.attach(pod, request)
-    }
-
-    fn connect<'a>(
-        &'a self,
-        pod: &'a Value,
-        port: u16,
-    ) -> BoxFuture<'a, Result<Connection, Status>> {
-        NoPodStreams.connect(pod, port)
-    }
-
     fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             if object::name(pod) == "dead" {

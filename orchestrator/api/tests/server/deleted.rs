@@ -21,34 +21,6 @@ impl PodStreams for Kept {
             Ok(stream::iter(line.map(|line| Ok(line.into()))).boxed())
         })
     }
-
-    fn exec<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.exec(pod, request)
-    }
-
-    fn attach<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.attach(pod, request)
-    }
-
-    fn connect<'a>(
-        &'a self,
-        pod: &'a Value,
-        port: u16,
-    ) -> BoxFuture<'a, Result<Connection, Status>> {
-        NoPodStreams.connect(pod, port)
-    }
-
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
-        NoPodStreams.reach(pod, port)
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -28,30 +28,6 @@ impl PodStreams for Sites {
         Scripted.logs(pod, options)
     }
 
-    fn exec<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.exec(pod, request)
-    }
-
-    fn attach<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.attach(pod, request)
-    }
-
-    fn connect<'a>(
-        &'a self,
-        pod: &'a Value,
-        port: u16,
-    ) -> BoxFuture<'a, Result<Connection, Status>> {
-        NoPodStreams.connect(pod, port)
-    }
-
     fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         let name = podium_types::object::name(pod).to_owned();
         Box::pin(async move {
@@ -162,6 +138,17 @@ async fn a_pod_gets_the_request_as_it_was_sent() {
     assert_eq!(server.call("TRACE", &format!("{PODS}/p/proxy/"), &[], "").await.0, 405);
     let (code, _, text) = server.get(&format!("{PODS}/https:p:443/proxy/x"), &[]).await;
     assert_eq!((code, text.lines().next()), (200, Some("p GET /x?")));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_of_a_pod_run_nothing_in_the_origin_of_the_api() {
+    let server = sites().await;
+    let (path, typed) = (format!("{PODS}/p/proxy/page"), ("sec-fetch-site", "none"));
+    let (code, headers, _) = server.get(&path, &[typed]).await;
+    assert_eq!((code, headers["content-security-policy"].as_bytes()), (200, &b"sandbox"[..]));
+    let (code, headers, _) = server.get(&path, &[typed, ("x-forwarded-for", "127.0.0.1")]).await;
+    assert_eq!((code, headers.get("content-security-policy")), (200, None), "by `kubectl proxy`");
     server.stop().await;
 }
 

@@ -15,9 +15,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use podium_api::pipeline::WriteOptions;
-use podium_api::streams::{
-    Connection, ExecRequest, ExecSession, LogOptions, NoPodStreams, PodStreams,
-};
+use podium_api::streams::{Connection, PodStreams};
 use podium_api::{Pipeline, Status, User};
 use podium_types::kind::resources;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -219,38 +217,6 @@ fn with(mut answer: Response<Body>, lines: &[(&'static str, &str)]) -> Response<
 }
 
 impl PodStreams for Extension {
-    fn logs<'a>(
-        &'a self,
-        pod: &'a Value,
-        options: LogOptions,
-    ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
-        NoPodStreams.logs(pod, options)
-    }
-
-    fn exec<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.exec(pod, request)
-    }
-
-    fn attach<'a>(
-        &'a self,
-        pod: &'a Value,
-        request: ExecRequest,
-    ) -> BoxFuture<'a, Result<ExecSession, Status>> {
-        NoPodStreams.attach(pod, request)
-    }
-
-    fn connect<'a>(
-        &'a self,
-        pod: &'a Value,
-        port: u16,
-    ) -> BoxFuture<'a, Result<Connection, Status>> {
-        NoPodStreams.connect(pod, port)
-    }
-
     fn reach<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         let (ours, theirs) = tokio::io::duplex(16 * 1024);
         tokio::spawn(self.clone().serve(theirs));

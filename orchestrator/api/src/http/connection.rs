@@ -1,0 +1,10 @@
+//! Who is on the other end, and how much of the server they may take: all that lasts longer than a request.
+
+mod activity;
+mod aside;
+pub(super) mod clients;
+pub(super) mod dismissal;
+pub(super) mod guest;
+pub(super) mod limits;
+pub(super) mod listen;
+mod socket;

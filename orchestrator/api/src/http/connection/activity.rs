@@ -1,0 +1,243 @@
+//! Whether a connection is still good for something: its requests, and answers that the client does not take.
+//!
+//! A connection is over when nobody has asked anything for a while (also if a head is coming in byte by byte), and when an answer
+//! waits for its client for too long: what is being told would otherwise be kept in memory for as long as the client likes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use tokio::time::{Instant, sleep_until};
+
+use crate::http::reply::Body;
+
+use super::clients::Memory;
+use super::limits::UNSENT_BYTES;
+
+/// Why a connection is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Over {
+    /// Nothing was asked.
+    Idle,
+    /// An answer was not taken.
+    Stalled,
+}
+
+/// See the module.
+pub(super) struct Activity {
+    idle: Mutex<Duration>,
+    stall: Duration,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// When the last request ended, or the connection began.
+    quiet_since: Instant,
+    begun: u64,
+    /// The requests under way; since when the client has a piece of the answer to take.
+    requests: BTreeMap<u64, Option<Instant>>,
+}
+
+/// A request, until its answer has ended.
+pub(super) struct UnderWay {
+    activity: Arc<Activity>,
+    number: u64,
+}
+
+impl Activity {
+    pub(super) fn new(idle: Duration, stall: Duration) -> Arc<Self> {
+        let state = State { quiet_since: Instant::now(), begun: 0, requests: BTreeMap::new() };
+        Arc::new(Self { idle: Mutex::new(idle), stall, state: Mutex::new(state) })
+    }
+
+    /// Lets the connection be idle for so long from now on.
+    pub(super) fn allow(&self, idle: Duration) {
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle;
+    }
+
+    /// How many requests are under way.
+    pub(super) fn under_way(&self) -> usize {
+        self.lock().requests.len()
+    }
+
+    pub(super) fn begin(self: &Arc<Self>) -> UnderWay {
+        let mut state = self.lock();
+        let number = state.begun;
+        state.begun += 1;
+        state.requests.insert(number, None);
+        UnderWay { activity: Arc::clone(self), number }
+    }
+
+    /// Returns when the connection is good for nothing any more.
+    pub(super) async fn over(&self) -> Over {
+        loop {
+            let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let look = self.lock().look(Instant::now(), idle, self.stall);
+            match look {
+                Ok(again) => sleep_until(again).await,
+                Err(over) => return over,
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Whether it is over; if not, before when it cannot be.
+    fn look(&self, now: Instant, idle: Duration, stall: Duration) -> Result<Instant, Over> {
+        if self.requests.is_empty() {
+            let end = self.quiet_since + idle;
+            return if now >= end { Err(Over::Idle) } else { Ok(end) };
+        }
+        let oldest = self.requests.values().flatten().min();
+        let end = oldest.map_or(now + idle.min(stall), |since| *since + stall);
+        if now >= end { Err(Over::Stalled) } else { Ok(end) }
+    }
+}
+
+impl UnderWay {
+    fn waits_since(&self, since: Option<Instant>) {
+        self.activity.lock().requests.insert(self.number, since);
+    }
+}
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        let mut state = self.activity.lock();
+        state.requests.remove(&self.number);
+        state.quiet_since = Instant::now();
+    }
+}
+
+/// The body of an answer, handed out in pieces of bounded size. It keeps what its request has taken until it ends.
+pub(super) struct Answer {
+    body: Body,
+    /// Of the last piece that was made.
+    rest: Bytes,
+    under_way: UnderWay,
+    _memory: Option<Memory>,
+}
+
+impl Answer {
+    pub(super) fn new(body: Body, under_way: UnderWay, memory: Option<Memory>) -> Self {
+        Self { body, rest: Bytes::new(), under_way, _memory: memory }
+    }
+
+    /// The next piece. It is a copy if there is more, so that the last one does not keep the whole.
+    fn piece(&mut self) -> Bytes {
+        if self.rest.len() <= UNSENT_BYTES {
+            return std::mem::take(&mut self.rest);
+        }
+        Bytes::copy_from_slice(&self.rest.split_to(UNSENT_BYTES))
+    }
+}
+
+impl hyper::body::Body for Answer {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+        let this = self.get_mut();
+        // Who asks for more has taken what there was.
+        this.under_way.waits_since(None);
+        while this.rest.is_empty() {
+            match ready!(Pin::new(&mut this.body).poll_frame(context)) {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => this.rest = data,
+                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                },
+                ended => return Poll::Ready(ended),
+            }
+        }
+        this.under_way.waits_since(Some(Instant::now()));
+        Poll::Ready(Some(Ok(Frame::data(this.piece()))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let (rest, body) = (self.rest.len() as u64, self.body.size_hint());
+        let mut hint = SizeHint::new();
+        hint.set_lower(body.lower() + rest);
+        if let Some(upper) = body.upper() {
+            hint.set_upper(upper + rest);
+        }
+        hint
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+    use http_body_util::{BodyExt as _, StreamBody};
+
+    use super::*;
+
+    const IDLE: Duration = Duration::from_secs(10);
+    const STALL: Duration = Duration::from_secs(300);
+
+    fn answer(activity: &Arc<Activity>, pieces: Vec<Vec<u8>>) -> Answer {
+        let frames = pieces.into_iter().map(|piece| Ok(Frame::data(Bytes::from(piece))));
+        Answer::new(StreamBody::new(stream::iter(frames)).boxed_unsync(), activity.begin(), None)
+    }
+
+    fn look(activity: &Activity, after: Duration) -> Option<Over> {
+        let state = activity.lock();
+        let now = state.quiet_since + after;
+        let look = state.look(now, IDLE, STALL);
+        assert!(look.is_err() || look.is_ok_and(|again| again > now), "it is looked at again");
+        look.err()
+    }
+
+    #[test]
+    fn a_connection_without_requests_is_over_and_one_with_them_is_not() {
+        let activity = Activity::new(IDLE, STALL);
+        assert_eq!((look(&activity, IDLE / 2), look(&activity, IDLE)), (None, Some(Over::Idle)));
+        let watch = activity.begin();
+        assert_eq!(look(&activity, STALL * 20), None, "nothing happens for hours");
+        drop(watch);
+        assert_eq!((look(&activity, IDLE / 2), look(&activity, IDLE)), (None, Some(Over::Idle)));
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_is_not_taken_ends_the_connection() {
+        let activity = Activity::new(IDLE, STALL);
+        let _quick = activity.begin();
+        let mut slow = answer(&activity, vec![vec![1; 9], vec![2; 9]]);
+        assert_eq!(look(&activity, STALL * 2), None, "the client waits");
+        slow.frame().await.expect("a piece").expect("no error");
+        assert_eq!(
+            (look(&activity, STALL / 2), look(&activity, STALL * 2)),
+            (None, Some(Over::Stalled))
+        );
+        while slow.frame().await.is_some() {}
+        assert_eq!(look(&activity, STALL * 2), None, "it has taken all");
+    }
+
+    #[tokio::test]
+    async fn an_answer_arrives_whole_in_small_pieces() {
+        let activity = Activity::new(IDLE, STALL);
+        let whole: Vec<u8> = (0..UNSENT_BYTES * 3 + 5).map(|at| at as u8).collect();
+        let mut body = answer(&activity, vec![Vec::new(), whole.clone(), vec![7]]);
+        let mut taken = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let piece = frame.expect("no error").into_data().expect("data");
+            assert!((1..=UNSENT_BYTES).contains(&piece.len()));
+            taken.extend_from_slice(&piece);
+        }
+        assert!(taken[..whole.len()] == whole && taken[whole.len()..] == [7]);
+    }
+}

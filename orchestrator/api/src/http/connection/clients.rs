@@ -1,0 +1,243 @@
+//! Who is connected, and what they have taken.
+//!
+//! ```text
+//!  a connection ──► arrive ── TLS, a certificate ──► identify ──► Client ──► take, for each request
+//!                     │                                 │              ▲
+//!                     └─ may have to make room          │              └── known, place ── a token (`guest`)
+//!                                                       └─ has its class's own places from here, if it is known
+//! ```
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+
+use podium_limits::{Place, Share, Shares, Strangers, source};
+use tokio::sync::oneshot;
+
+use crate::auth::person::PEOPLE;
+use crate::auth::{MASTERS, User, pass};
+
+use super::limits::{Allowance, Limits, REQUEST_BYTES};
+
+/// Memory that a request has taken.
+pub(in crate::http) type Memory = Share<String>;
+type Closer = oneshot::Sender<Infallible>;
+
+/// See the module.
+pub(in crate::http) struct Clients {
+    pub(in crate::http) limits: Limits,
+    /// The memory of watches that have nothing to tell.
+    pub(in crate::http) watches: Shares<String>,
+    strangers: Strangers<Closer>,
+    strangers_memory: Shares<String>,
+    users: Class,
+    people: Class,
+    nodes: Class,
+    administrators: Class,
+}
+
+struct Class {
+    allowance: Allowance,
+    connections: Shares<String>,
+    memory: Shares<String>,
+}
+
+/// A connection of somebody who has proven nothing.
+pub(super) struct Arrival {
+    pub(super) address: IpAddr,
+    place: Place<Closer>,
+    displaced: oneshot::Receiver<Infallible>,
+}
+
+/// Who is on the other end of a connection.
+pub(super) struct Client {
+    pub(super) user: User,
+    pub(super) allowance: Allowance,
+    memory: Shares<String>,
+    /// By what its memory is counted.
+    name: String,
+}
+
+/// What has to live as long as the connection's socket.
+#[expect(dead_code, reason = "held, not read")]
+pub(super) enum Held {
+    Stranger(Place<Closer>),
+    Known(Share<String>),
+}
+
+/// Tells when a connection has to make room for others; never for one that is known.
+pub(super) struct Displaced(Option<oneshot::Receiver<Infallible>>);
+
+impl Class {
+    fn new(allowance: Allowance) -> Self {
+        let (connections, memory) =
+            (Shares::new(allowance.connections), Shares::new(allowance.memory_bytes));
+        Self { allowance, connections, memory }
+    }
+}
+
+impl Clients {
+    pub(in crate::http) fn new(limits: Limits) -> Self {
+        Self {
+            watches: Shares::new(limits.watches_bytes),
+            strangers: Strangers::new(limits.strangers.connections),
+            strangers_memory: Shares::new(limits.strangers.memory_bytes),
+            users: Class::new(limits.users),
+            people: Class::new(limits.people),
+            nodes: Class::new(limits.nodes),
+            administrators: Class::new(limits.administrators),
+            limits,
+        }
+    }
+
+    /// Lets a connection in whose other end is unknown.
+    pub(super) fn arrive(&self, address: IpAddr) -> Arrival {
+        let (closer, displaced) = oneshot::channel();
+        Arrival { address, place: self.strangers.enter(address, closer), displaced }
+    }
+
+    /// The same connection when its user is known; `None` if the user's class, or the user, has too many.
+    pub(super) fn identify(
+        &self,
+        arrival: Arrival,
+        user: User,
+    ) -> Option<(Client, Held, Displaced)> {
+        if user.is_anonymous() {
+            let name = source(arrival.address).to_string();
+            let (allowance, memory) = (self.limits.strangers, self.strangers_memory.clone());
+            let client = Client { user, allowance, memory, name };
+            return Some((
+                client,
+                Held::Stranger(arrival.place),
+                Displaced(Some(arrival.displaced)),
+            ));
+        }
+        let client = self.known(user)?;
+        let place = self.place(&client)?;
+        Some((client, Held::Known(place), Displaced(None)))
+    }
+
+    /// Somebody who has proven who they are, however that was; `None` for a stranger.
+    pub(super) fn known(&self, user: User) -> Option<Client> {
+        let class = self.class(&user)?;
+        let (allowance, memory, name) = (class.allowance, class.memory.clone(), user.name.clone());
+        Some(Client { user, allowance, memory, name })
+    }
+
+    /// A place for a connection of somebody who is known; `None` if they, or their class, have too many.
+    pub(super) fn place(&self, client: &Client) -> Option<Share<String>> {
+        self.class(&client.user)?.connections.take(client.name.clone(), 1)
+    }
+
+    /// Closes a stranger's connection, as there are no descriptors; `false` if there is none.
+    pub(super) fn close_stranger(&self) -> bool {
+        self.strangers.close_one()
+    }
+
+    /// What all strangers' requests have taken.
+    pub(in crate::http) fn strangers_memory_bytes(&self) -> usize {
+        self.strangers_memory.taken()
+    }
+
+    fn class(&self, user: &User) -> Option<&Class> {
+        if user.is_anonymous() {
+            None
+        } else if pass::end(user).is_some() {
+            // A link may get into other hands, and shall not take the places of administrators.
+            Some(&self.people)
+        } else if user.is_in(MASTERS) {
+            Some(&self.administrators)
+        } else if user.as_node().is_some() {
+            Some(&self.nodes)
+        } else if user.is_in(PEOPLE) {
+            Some(&self.people)
+        } else {
+            Some(&self.users)
+        }
+    }
+}
+
+impl Arrival {
+    /// Returns when the connection has to make room.
+    pub(super) async fn displaced(&mut self) {
+        // Nothing is ever sent.
+        let _ = (&mut self.displaced).await;
+    }
+}
+
+impl Displaced {
+    /// Returns when the connection has to make room.
+    pub(super) async fn wait(&mut self) {
+        match &mut self.0 {
+            Some(displaced) => {
+                // Nothing is ever sent.
+                let _ = displaced.await;
+                self.0 = None;
+            }
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Client {
+    /// What a new request takes; `None` if this client, or its class, has too much under way.
+    pub(super) fn take(&self) -> Option<Memory> {
+        self.memory.take(self.name.clone(), REQUEST_BYTES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(host: u8) -> IpAddr {
+        [10, 0, 0, host].into()
+    }
+
+    #[test]
+    fn members_get_in_while_strangers_and_users_hold_everything() {
+        let clients = Clients::new(Limits::default());
+        let strangers: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
+        let mut held = Vec::new();
+        let mut enter = |user: User| {
+            let entered = clients.identify(clients.arrive(address(1)), user);
+            held.extend(entered.map(|(client, place, _)| (client.take(), place)));
+            held.len()
+        };
+        for number in 0..1000 {
+            enter(User::authenticated(format!("user-{}", number % 50), []));
+        }
+        let users = Limits::default().users.connections.all;
+        assert_eq!(enter(User::authenticated("another", [])), users);
+        assert_eq!(enter(User::node("n1", None)), users + 1);
+        assert_eq!(enter(User::admin()), users + 2);
+        drop(strangers);
+    }
+
+    #[test]
+    fn pods_that_take_all_their_places_keep_no_person_out() {
+        let clients = Clients::new(Limits::default());
+        let enter = |name: String, group: &str| {
+            clients.place(&clients.known(User::authenticated(name, [group.to_owned()]))?)
+        };
+        let pods =
+            (0..).map_while(|number| enter(format!("pod-{number}"), "system:serviceaccounts"));
+        let _held: Vec<_> = pods.collect();
+        assert!(enter("anna".to_owned(), PEOPLE).is_some());
+    }
+
+    #[test]
+    fn strangers_share_what_is_theirs() {
+        let clients = Clients::new(Limits::default());
+        let client = |host| {
+            let entered = clients.identify(clients.arrive(address(host)), User::anonymous());
+            entered.expect("strangers are never refused").0
+        };
+        let greedy = client(1);
+        let taken: Vec<_> = std::iter::from_fn(|| greedy.take()).collect();
+        let bounds = clients.limits.strangers.memory_bytes;
+        assert_eq!(clients.strangers_memory_bytes(), bounds.each);
+        assert!(client(2).take().is_some());
+        drop(taken);
+        assert_eq!(clients.strangers_memory_bytes(), 0);
+    }
+}

@@ -1,0 +1,337 @@
+//! Accepting connections, finding out who is on the other end, and closing those that are good for nothing.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::{Either, ready};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use hyper_util::server::graceful::GracefulConnection;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls;
+use tokio_rustls::server::TlsStream;
+
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::server::ResolvesServerCert;
+
+use crate::auth::User;
+use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier, user_of};
+use crate::http::browser::Asker;
+use crate::http::watching::closed;
+use crate::http::{Server, audited, metered, receive, reply};
+use crate::status::Status;
+
+use super::activity::{Activity, Answer, Over, UnderWay};
+use super::aside::{self, Aside, Beginner};
+use super::clients::{Arrival, Clients, Displaced};
+use super::dismissal;
+use super::guest::{Guest, Kept, Sender};
+use super::limits::{
+    ALIVE_INTERVAL, Allowance, CLOSING_TIME, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
+};
+use super::socket::Socket;
+
+/// After an error of accept: for a connection that was closed to be gone.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+/// Errors of accept come by the thousand, and are said once in this time.
+const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why a server's TLS cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The certificate of the cluster's CA.
+    #[error("clients cannot be verified")]
+    Clients(#[source] CertificateError),
+    /// The certificate or the key of the server.
+    #[error("the server's certificate and key cannot be used")]
+    Own(#[source] rustls::Error),
+}
+
+/// What a server needs for TLS.
+pub struct TlsParts {
+    /// The certificate of the cluster's CA.
+    pub authority: CertificateDer<'static>,
+    /// The server's certificate and key: asked at every handshake, so that they may be renewed.
+    pub certificate: Arc<dyn ResolvesServerCert>,
+    /// The administrator's key.
+    pub admin: AdminKey,
+}
+
+/// What it takes to find out who is there, and to serve them.
+struct Door {
+    acceptor: TlsAcceptor,
+    admin: AdminKey,
+    server: Arc<Server>,
+    /// Where strangers are served, and everybody is one at first.
+    aside: Handle,
+}
+
+/// The TLS of the API: HTTP/2 and HTTP/1.1, clients by certificate or anonymous.
+///
+/// # Errors
+/// When the CA's certificate cannot be used.
+pub fn tls_config(parts: TlsParts) -> Result<ServerConfig, ServeError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = ClientVerifier::new(parts.authority, parts.admin, provider.clone())
+        .map_err(ServeError::Clients)?;
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(ServeError::Own)?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(parts.certificate);
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(config)
+}
+
+/// Serves connections until `shutdown`, then closes: streams end, answers under way are finished.
+///
+/// `acceptor` must verify clients with a [`ClientVerifier`] for the same administrator's key, as [`tls_config`] does.
+pub async fn serve(
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    server: Arc<Server>,
+    admin: AdminKey,
+    shutdown: impl Future<Output = ()>,
+) {
+    let aside = Aside::start();
+    let door = Door { acceptor, admin, server: Arc::clone(&server), aside: aside.handle() };
+    let door = Arc::new(door);
+    let mut shutdown = std::pin::pin!(shutdown);
+    let mut connections = JoinSet::new();
+    let mut complained = None;
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = &mut shutdown => break,
+            accepted = listener.accept() => accepted,
+        };
+        while connections.try_join_next().is_some() {}
+        match accepted {
+            Ok((stream, remote)) => {
+                let arrival = server.clients.arrive(remote.ip());
+                connections.spawn(enter(Arc::clone(&door), stream, arrival));
+            }
+            Err(error) => make_room(&server.clients, &error, &mut complained).await,
+        }
+    }
+    server.close_streams();
+    let all = async { while connections.join_next().await.is_some() {} };
+    if timeout(CLOSING_TIME, all).await.is_err() {
+        tracing::info!("connections were still open at the end");
+    }
+    connections.shutdown().await;
+    server.auditor.close().await;
+}
+
+/// Without descriptors nobody gets in, members neither, until somebody leaves.
+async fn make_room(clients: &Clients, error: &io::Error, complained: &mut Option<Instant>) {
+    let closed = clients.close_stranger();
+    if complained.is_none_or(|at| at.elapsed() > COMPLAINT_INTERVAL) {
+        tracing::warn!(%error, closed, "cannot accept a connection; a stranger's is closed for it");
+        *complained = Some(Instant::now());
+    }
+    tokio::time::sleep(ACCEPT_PAUSE).await;
+}
+
+/// Finds out who is there, and serves them. Who is known leaves the strangers' thread.
+async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
+    let shaking = {
+        let door = Arc::clone(&door);
+        async move { handshake(&door, stream, arrival).await }
+    };
+    let shaken = aside::run(&door.aside, shaking).await.flatten();
+    let Some((stream, user, arrival)) = shaken else { return };
+    let (server, is_stranger) = (Arc::clone(&door.server), user.is_anonymous());
+    let (proven, begins_known) = watch::channel(false);
+    let beginner = Beginner { home: Handle::current(), proven: begins_known.clone() };
+    let serving = async move {
+        connection(stream, (user, arrival), &server, (proven, beginner)).await;
+    };
+    if is_stranger {
+        aside::serve(&door.aside, serving, begins_known).await;
+    } else {
+        serving.await;
+    }
+}
+
+/// Finds out who is there; `None` if that takes too long, or others need the place.
+async fn handshake(
+    Door { acceptor, admin, server, .. }: &Door,
+    stream: TcpStream,
+    mut arrival: Arrival,
+) -> Option<(TlsStream<TcpStream>, User, Arrival)> {
+    let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(ALIVE_INTERVAL / 3);
+    // Events are small and wanted now; who is cut off is to be noticed. Without the options both only come later.
+    let _ = stream.set_nodelay(true);
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3));
+    let mut closing = server.closing.subscribe();
+    let shaken = tokio::select! {
+        shaken = timeout(server.clients.limits.handshake, acceptor.accept(stream)) => shaken,
+        () = arrival.displaced() => {
+            tracing::debug!("a TLS handshake made room for others");
+            return None;
+        }
+        () = closed(&mut closing) => return None,
+    };
+    match shaken {
+        Ok(Ok(stream)) => {
+            let user = user_of(stream.get_ref().1.peer_certificates(), admin);
+            Some((stream, user, arrival))
+        }
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "a TLS handshake failed");
+            None
+        }
+        Err(_) => {
+            tracing::debug!("a TLS handshake took too long");
+            None
+        }
+    }
+}
+
+/// Answers requests until the connection ends, or is over.
+async fn connection(
+    stream: TlsStream<TcpStream>,
+    (user, arrival): (User, Arrival),
+    server: &Arc<Server>,
+    (proven, beginner): (watch::Sender<bool>, Beginner),
+) {
+    let (name, address) = (user.name.clone(), arrival.address);
+    let dismissal = dismissal::of(&user, server.pipeline.store());
+    let Some((client, held, mut displaced)) = server.clients.identify(arrival, user) else {
+        return tracing::debug!(user = name, "has too many connections, or its kind has");
+    };
+    let limits = &server.clients.limits;
+    let activity = Activity::new(client.allowance.idle, limits.stall);
+    let is_stranger = client.user.is_anonymous();
+    let builder = http(&if is_stranger { limits.newcomer() } else { client.allowance }, beginner);
+    let held = Arc::new(Mutex::new(Kept::from(held)));
+    let guest = Arc::new(Guest::new(client, Arc::clone(&activity), &held, proven));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
+        let under_way = activity.begin();
+        let sender = guest.sender(&server, request.headers());
+        if guest.is_greedy(&server, &sender) {
+            // Nothing is kept of it, and its task is small.
+            drop(request);
+            let busy =
+                reply::status(&Status::busy()).map(|body| Answer::new(body, under_way, None));
+            return Either::Left(ready(Ok::<_, Infallible>(busy)));
+        }
+        // For those to whom it is passed on.
+        request.extensions_mut().insert(address);
+        let answering =
+            async move { Ok(answer(&server, &guest, sender, under_way, request).await) };
+        Either::Right(Box::pin(answering))
+    });
+    let socket = TokioIo::new(Socket::new(stream, held, dismissal.clone()));
+    let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(socket, service));
+    let mut closing = server.closing.subscribe();
+    let ended = tokio::select! {
+        ended = connection.as_mut() => ended,
+        () = guest.displaced(&mut displaced) => return tracing::debug!("a stranger made room for others"),
+        () = dismissal => return tracing::debug!(user = name, "is no user any more"),
+        over = activity.over() => match over {
+            Over::Idle => close(connection, &guest, &mut displaced).await,
+            Over::Stalled => return tracing::debug!(user = name, "does not take its answers"),
+        },
+        () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
+    };
+    if let Err(error) = ended {
+        tracing::debug!(error, "a connection ended");
+    }
+}
+
+/// Takes no more requests, and gives those under way a little time.
+async fn close<Connection: GracefulConnection>(
+    mut connection: std::pin::Pin<&mut Connection>,
+    guest: &Guest,
+    displaced: &mut Displaced,
+) -> Result<(), Connection::Error> {
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        ended = timeout(CLOSING_TIME, connection) => ended.unwrap_or(Ok(())),
+        () = guest.displaced(displaced) => Ok(()),
+    }
+}
+
+/// HTTP as far as one class of clients may use it.
+fn http(allowance: &Allowance, beginner: Beginner) -> auto::Builder<Beginner> {
+    let mut builder = auto::Builder::new(beginner);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(allowance.idle)
+        .max_buf_size(allowance.head_bytes as usize);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_header_list_size(allowance.head_bytes)
+        .max_concurrent_streams(allowance.streams)
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_local_error_reset_streams(ERRORS_MAX)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_send_buf_size(UNSENT_BYTES)
+        .keep_alive_interval(Some(ALIVE_INTERVAL))
+        .keep_alive_timeout(ALIVE_INTERVAL);
+    builder
+}
+
+/// Answers one request, if its client has not too much under way.
+async fn answer(
+    server: &Server,
+    guest: &Guest,
+    sender: Sender,
+    under_way: UnderWay,
+    request: Request<Incoming>,
+) -> Response<Answer> {
+    let asks = match sender {
+        Sender::Certain(asks) => asks,
+        Sender::Doubtful(shown) => guest.ask_again(server, &shown).await,
+        Sender::Early(token, coming) => guest.wait_for_keys(server, token, coming).await,
+    };
+    if guest.is_fresh() {
+        // The connection leaves the strangers' thread before anything is done for it.
+        yield_now().await;
+    }
+    let client = Arc::clone(asks.as_ref().unwrap_or(guest.client()));
+    let (asked, user) = (server.asked(&request), asks.is_ok().then_some(&client.user));
+    let metered = metered::begin(server, &request, &asked, user);
+    let witness = audited::begin(server, &request, &asked, user);
+    let work = async {
+        match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
+            Ok(memory) => {
+                let is_certified = !guest.client().user.is_anonymous();
+                let asker = Asker { user: &client.user, is_certified, memory: &memory };
+                (server.meet(request, &asked, asker).await, Some(memory))
+            }
+            Err(status) => {
+                let time = server.clients.limits.refused_body;
+                receive::discard(request.into_body(), &client.user, time).await;
+                (reply::status(&status), None)
+            }
+        }
+    };
+    let work = std::pin::pin!(work);
+    let (reply, memory) = match witness {
+        None => work.await,
+        Some(witness) => {
+            let (reply, memory) = witness.follow(work).await;
+            (audited::end(witness, reply, guest), memory)
+        }
+    };
+    metered.end(reply).map(|body| Answer::new(body, under_way, memory))
+}

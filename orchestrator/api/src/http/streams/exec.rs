@@ -1,0 +1,152 @@
+//! exec and attach: a program's streams, as clients want them: channels of a WebSocket ([`channels`]), or streams of SPDY
+//! ([`streams`]), which is older.
+
+mod channels;
+mod streams;
+
+use http::Request;
+use hyper::body::Incoming;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::http::reply::Reply;
+use crate::http::{Context, Server};
+use crate::status::Status;
+use crate::streams::{ExecExit, ExecRequest, ExecSession, TerminalSize};
+
+use super::{spdy, websocket};
+
+impl Server {
+    pub(in crate::http) async fn run(
+        &self,
+        context: &Context<'_>,
+        pod: &Value,
+        container: String,
+        attach: bool,
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let query = &context.query;
+        let tty = query.flag("tty");
+        let wanted = ExecRequest {
+            container,
+            command: query.all("command").map(str::to_owned).collect(),
+            stdin: query.flag("stdin"),
+            stdout: query.flag("stdout"),
+            stderr: query.flag("stderr") && !tty,
+            tty,
+        };
+        if !attach && wanted.command.is_empty() {
+            return Err(Status::bad_request(
+                "you must specify at least 1 command for the container",
+            ));
+        }
+        if !(wanted.stdin || wanted.stdout || wanted.stderr) {
+            return Err(Status::bad_request(
+                "you must specify at least 1 of stdin, stdout, stderr",
+            ));
+        }
+        let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
+        if spdy::is_asked(request.headers()) {
+            let (reply, protocol, connection) = spdy::upgrade(request, &streams::PROTOCOLS)?;
+            let session = self.session(pod, wanted.clone(), attach).await;
+            tokio::spawn(async move {
+                match connection.await {
+                    Ok(connection) => streams::carry(connection, session, &wanted, protocol).await,
+                    Err(error) => lost(error),
+                }
+            });
+            return Ok(reply);
+        }
+        let (reply, protocol, socket) = websocket::upgrade(request, &channels::PROTOCOLS)?;
+        let first = channels::first(&wanted);
+        let session = self.session(pod, wanted, attach).await;
+        tokio::spawn(async move {
+            match socket.await {
+                Ok(socket) => channels::carry(socket, session, first, protocol).await,
+                Err(error) => lost(error),
+            }
+        });
+        Ok(reply)
+    }
+
+    /// A refusal is a session too: clients take any other answer for a server that does not speak their protocol.
+    async fn session(&self, pod: &Value, wanted: ExecRequest, attach: bool) -> ExecSession {
+        let session = if attach {
+            self.streams.attach(pod, wanted).await
+        } else {
+            self.streams.exec(pod, wanted).await
+        };
+        session.unwrap_or_else(refused)
+    }
+}
+
+/// A session that is over before it began.
+fn refused(status: Status) -> ExecSession {
+    let exit = Box::pin(std::future::ready(ExecExit::Failed(status.message)));
+    ExecSession { stdin: None, stdout: None, stderr: None, resize: None, exit }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Size {
+    width: u16,
+    height: u16,
+}
+
+fn size_of(bytes: &[u8]) -> Option<TerminalSize> {
+    let size: Size = serde_json::from_slice(bytes).ok()?;
+    Some(TerminalSize { columns: size.width, rows: size.height })
+}
+
+/// What the client hears at the end: since the fourth version of the protocols a Status, before it a text if something went wrong.
+fn ending(exit: ExecExit, protocol: &str) -> Option<String> {
+    let failure = |message: String, reason: &str, details: Value| json!({"metadata": {}, "status": "Failure", "message": message, "reason": reason, "details": details});
+    let status = match exit {
+        ExecExit::Code(0) => json!({"metadata": {}, "status": "Success"}),
+        ExecExit::Code(code) => {
+            let cause = json!({"reason": "ExitCode", "message": code.to_string()});
+            let message = format!("command terminated with non-zero exit code: exit status {code}");
+            failure(message, "NonZeroExitCode", json!({"causes": [cause]}))
+        }
+        ExecExit::Failed(why) => {
+            let cause = json!({"message": why});
+            let mut status = failure(why, "InternalError", json!({"causes": [cause]}));
+            status["code"] = json!(500);
+            status
+        }
+    };
+    if protocol.starts_with("v4.") || protocol.starts_with("v5.") {
+        return Some(status.to_string());
+    }
+    status.get("message").and_then(Value::as_str).map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::{ExecExit, TerminalSize, ending, size_of};
+
+    #[test]
+    fn exit_codes_are_told_as_kubectl_reads_them() {
+        let v5 = |exit| ending(exit, "v5.channel.k8s.io").expect("a Status");
+        let status: Value = serde_json::from_str(&v5(ExecExit::Code(7))).expect("JSON");
+        assert_eq!(status["reason"], "NonZeroExitCode");
+        assert_eq!(status["details"]["causes"], json!([{"reason": "ExitCode", "message": "7"}]));
+        assert_eq!(v5(ExecExit::Code(0)), r#"{"metadata":{},"status":"Success"}"#);
+        assert!(v5(ExecExit::Failed("no such file".to_owned())).contains("no such file"));
+        for old in ["", "channel.k8s.io", "v2.channel.k8s.io", "v3.channel.k8s.io"] {
+            assert_eq!(ending(ExecExit::Code(0), old), None);
+            let text = ending(ExecExit::Code(7), old).expect("a text");
+            assert!(text.ends_with("exit status 7"), "{text}");
+        }
+    }
+
+    #[test]
+    fn sizes_are_read_and_nonsense_is_not() {
+        let size = TerminalSize { columns: 80, rows: 24 };
+        assert_eq!(size_of(br#"{"Width":80,"Height":24}"#), Some(size));
+        assert_eq!(size_of(b"{}"), None);
+        assert_eq!(size_of(br#"{"Width":80000,"Height":24}"#), None);
+    }
+}

@@ -1,0 +1,239 @@
+//! Requests about a machine itself: its log, its audit log, its report, its config, a new image for it, and images for its containers.
+//!
+//! An image is a hundred times as large as any object, and passed on as it comes: nothing of it is kept here.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
+use http::header::{CONTENT_LENGTH, EXPECT};
+use http::{Method, Request};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use podium_types::OsImage;
+use podium_types::resource::Action;
+use serde_json::json;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::http::reply::{self, Reply};
+use crate::http::route::ResourcePath;
+use crate::http::watching::closed;
+use crate::http::{Context, Server};
+use crate::machines::{BootLog, ImageArchive, ImageBody, MachineStreams, Order};
+use crate::status::{self, Status};
+
+/// A config goes to its machine in one frame. Only `cluster.manifests` can make it larger, and they count for a new cluster alone.
+const CONFIG_BYTES_MAX: usize = 192 * 1024;
+/// How long a config is tried if nothing is said: what cuts a machine off is undone within a minute then.
+const TRIAL_SECONDS: u32 = 40;
+
+impl Server {
+    pub(in crate::http) async fn handle_machine(
+        &self,
+        context: &Context<'_>,
+        path: &ResourcePath,
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let action = path.subresource.as_ref().map(|part| part.action);
+        let (method, verb) = match action {
+            Some(Action::MachineConfig) if context.method == Method::PUT => {
+                return self.try_config(context, path, request.into_body()).await;
+            }
+            Some(Action::MachineContainerImages) => {
+                return self.container_images(context, path, request.into_body()).await;
+            }
+            Some(Action::MachineConfig) if context.method == Method::GET => (Method::GET, "get"),
+            Some(Action::MachineImage | Action::MachineConfig | Action::MachineReset) => {
+                (Method::POST, "create")
+            }
+            _ => (Method::GET, "get"),
+        };
+        if *context.method != method {
+            return Err(Status::method_not_allowed_on_path());
+        }
+        self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
+        let machines = self.reached_machines()?;
+        let order = match action {
+            Some(Action::MachineImage) => {
+                return self.take_image(context, machines, path, request).await;
+            }
+            Some(Action::MachineReport) => {
+                return Ok(reply::json(&machines.report(&path.name).await?));
+            }
+            Some(Action::MachineAudit) => {
+                return Ok(reply::text_stream(machines.audit(&path.name).await?));
+            }
+            Some(Action::MachineConfig) if method == Method::GET => Order::ShowConfig,
+            Some(Action::MachineConfig) => Order::KeepConfig { digest: needed(context, "digest")? },
+            Some(Action::MachineReset) => Order::Reset { what: needed(context, "what")? },
+            _ => return self.machine_log(context, &path.name).await,
+        };
+        if context.query.get("dryRun").is_some() {
+            return Err(Status::bad_request("only a new config has a dry run"));
+        }
+        Ok(reply::json(&machines.order(&path.name, order).await?))
+    }
+
+    async fn try_config(
+        &self,
+        context: &Context<'_>,
+        path: &ResourcePath,
+        incoming: Incoming,
+    ) -> Result<Reply, Status> {
+        let target = path.target();
+        let body = self.receive(context, "update", &target, incoming).await?;
+        self.pipeline.object_for_stream(context.user, "update", &target).await?;
+        if body.len() > CONFIG_BYTES_MAX {
+            return Err(Status::bad_request(format!(
+                "a config that is applied has at most {CONFIG_BYTES_MAX} bytes: leave out cluster.manifests"
+            )));
+        }
+        let text = str::from_utf8(&body).map_err(|_| Status::bad_request("a config is text"))?;
+        let order = Order::TryConfig {
+            text: text.to_owned(),
+            seconds: context.query.number("trialSeconds")?.unwrap_or(TRIAL_SECONDS),
+            dry_run: context.query.get("dryRun").is_some(),
+        };
+        Ok(reply::json(&self.reached_machines()?.order(&path.name, order).await?))
+    }
+
+    async fn container_images(
+        &self,
+        context: &Context<'_>,
+        path: &ResourcePath,
+        incoming: Incoming,
+    ) -> Result<Reply, Status> {
+        let verb = match *context.method {
+            Method::GET => "get",
+            Method::POST => "create",
+            Method::DELETE => "delete",
+            _ => return Err(Status::method_not_allowed_on_path()),
+        };
+        self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
+        if context.query.get("dryRun").is_some() {
+            return Err(Status::bad_request("only a new config has a dry run"));
+        }
+        let machines = self.reached_machines()?;
+        let order = match *context.method {
+            Method::GET => Order::ShowImages,
+            Method::DELETE => Order::UnloadImage { name: needed(context, "name")? },
+            _ => {
+                let name = context.query.get("name").map(str::to_owned);
+                let archive = ImageArchive { bytes: length(context)?, name };
+                let load = |body| machines.load_images(&path.name, archive, body);
+                let images = self.upload(context, incoming, load).await?;
+                return Ok(reply::json(&json!({"images": images})));
+            }
+        };
+        Ok(reply::json(&machines.order(&path.name, order).await?))
+    }
+
+    /// The way to the machines.
+    pub(in crate::http) fn reached_machines(&self) -> Result<&dyn MachineStreams, Status> {
+        let nobody = || Status::service_unavailable("this server reaches no machines");
+        self.machines.get().map(|machines| &**machines).ok_or_else(nobody)
+    }
+
+    /// What a machine has said, for somebody who may read it.
+    pub(super) async fn machine_log(
+        &self,
+        context: &Context<'_>,
+        machine: &str,
+    ) -> Result<Reply, Status> {
+        let options = boot_log(context)?;
+        let lines = self.reached_machines()?.log(machine, options).await?;
+        let mut closing = self.closing.subscribe();
+        let end = Box::pin(async move { closed(&mut closing).await });
+        Ok(match options.follow {
+            true => reply::text_stream(lines.take_until(end)),
+            false => reply::text_stream(lines),
+        })
+    }
+
+    async fn take_image(
+        &self,
+        context: &Context<'_>,
+        machines: &dyn MachineStreams,
+        path: &ResourcePath,
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let text = |name| context.query.get(name).map(str::to_owned);
+        let digest = needed(context, "digest")?;
+        let bytes = length(context)?;
+        let image = OsImage { digest, signature: text("signature"), ..OsImage::default() };
+        let take = |body| machines.take_image(&path.name, image, bytes, body);
+        self.upload(context, request.into_body(), take).await?;
+        Ok(reply::json(&status::success(&path.resource.names, &path.name, "")))
+    }
+
+    /// Gives a body to `take`, which may refuse it at any time.
+    async fn upload<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        context: &Context<'_>,
+        body: Incoming,
+        take: impl FnOnce(ImageBody) -> F,
+    ) -> Result<T, Status> {
+        let asks_first = context.headers.contains_key(EXPECT);
+        let upload = Arc::new(Mutex::new(Upload { body, is_read: false }));
+        let taken = take(read(Arc::clone(&upload))).await;
+        if taken.is_err() {
+            let mut upload = upload.lock().await;
+            if upload.is_read || !asks_first {
+                // Who is still writing when the connection closes may never read why. Late or not, it is answered then.
+                let rest = async { while let Some(Ok(_)) = upload.body.frame().await {} };
+                let _ = timeout(self.clients.limits.body, rest).await;
+            }
+        }
+        taken
+    }
+}
+
+/// The body of a request. It is asked for when it is first read (RFC 9110, 10.1.1).
+struct Upload {
+    body: Incoming,
+    is_read: bool,
+}
+
+fn read(upload: Arc<Mutex<Upload>>) -> ImageBody {
+    let next = |upload: Arc<Mutex<Upload>>| async move {
+        let piece = next_piece(&mut *upload.lock().await).await?;
+        Some((piece, upload))
+    };
+    stream::unfold(upload, next).boxed()
+}
+
+async fn next_piece(upload: &mut Upload) -> Option<io::Result<Bytes>> {
+    upload.is_read = true;
+    loop {
+        match upload.body.frame().await? {
+            Ok(frame) => {
+                if let Ok(data) = frame.into_data() {
+                    return Some(Ok(data));
+                }
+            }
+            Err(error) => return Some(Err(io::Error::other(error))),
+        }
+    }
+}
+
+fn length(context: &Context<'_>) -> Result<u64, Status> {
+    let length = context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    length.ok_or_else(|| Status::bad_request("the length of the image is missing (Content-Length)"))
+}
+
+fn needed(context: &Context<'_>, parameter: &str) -> Result<String, Status> {
+    let missing = || Status::bad_request(format!("the parameter {parameter} is missing"));
+    context.query.get(parameter).map(str::to_owned).ok_or_else(missing)
+}
+
+fn boot_log(context: &Context<'_>) -> Result<BootLog, Status> {
+    let query = &context.query;
+    let boot: i32 = query.number("boot")?.unwrap_or_default();
+    if boot > 0 {
+        let message = "invalid value for query parameter boot: 0 is this boot, -1 the one before";
+        return Err(Status::bad_request(message));
+    }
+    Ok(BootLog { boot, follow: query.flag("follow"), tail_lines: query.number("tailLines")? })
+}

@@ -1,0 +1,114 @@
+//! Requests for a stream of a pod (log, exec, attach, port-forward): whose pod, which container, and who answers.
+
+use http::{Method, Request};
+use hyper::body::Incoming;
+use podium_types::object;
+use podium_types::resource::Action;
+use serde_json::Value;
+
+use crate::http::reply::Reply;
+use crate::http::route::ResourcePath;
+use crate::http::{Context, Server};
+use crate::status::Status;
+
+const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
+
+impl Server {
+    pub(in crate::http) async fn handle_stream(
+        &self,
+        context: &Context<'_>,
+        path: &ResourcePath,
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let action = path.subresource.as_ref().map(|part| part.action);
+        let reads = action == Some(Action::Log);
+        let target = path.target();
+        match *context.method {
+            Method::GET => self.pipeline.authorize_target(context.user, "get", &target).await?,
+            Method::POST if !reads => {}
+            _ => return Err(Status::method_not_allowed_on_path()),
+        }
+        if reads && context.query.flag("deleted") {
+            return self.deleted_log(context, &target).await;
+        }
+        // Who may look at everything may run nothing, even if it begins with a GET, as a WebSocket does.
+        let verb = if reads { "get" } else { "create" };
+        let pod = self.pipeline.object_for_stream(context.user, verb, &target).await?;
+        let placed = !object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty();
+        if !placed && !reads {
+            let name = object::name(&pod);
+            return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
+        }
+        if action == Some(Action::PortForward) {
+            self.admit_connection(context, path, "").await?;
+            return self.forward(context, &pod, request);
+        }
+        let container = container(&pod, context.query.get("container"))?;
+        self.admit_connection(context, path, &container).await?;
+        match action {
+            Some(Action::Log) => self.log(context, &pod, container, request).await,
+            _ => self.run(context, &pod, container, action == Some(Action::Attach), request).await,
+        }
+    }
+}
+
+/// The container that is meant: the one that is named, or the only one, or the one that the pod names.
+pub(in crate::http) fn container(pod: &Value, asked: Option<&str>) -> Result<String, Status> {
+    let names = |field| {
+        object::list_at(pod, &["spec", field])
+            .iter()
+            .filter_map(|container| container.get("name").and_then(Value::as_str))
+            .collect::<Vec<_>>()
+    };
+    let (containers, init) = (names("containers"), names("initContainers"));
+    let name = object::name(pod);
+    let asked = asked.or_else(|| {
+        object::annotation(pod, DEFAULT_CONTAINER).filter(|name| containers.contains(name))
+    });
+    match (asked, containers.as_slice()) {
+        (Some(asked), _)
+            if containers.contains(&asked)
+                || init.contains(&asked)
+                || names("ephemeralContainers").contains(&asked) =>
+        {
+            Ok(asked.to_owned())
+        }
+        (Some(asked), _) => {
+            Err(Status::bad_request(format!("container {asked} is not valid for pod {name}")))
+        }
+        (None, [only]) => Ok((*only).to_owned()),
+        (None, several) => {
+            let mut message = format!(
+                "a container name must be specified for pod {name}, choose one of: [{}]",
+                several.join(" ")
+            );
+            if !init.is_empty() {
+                message = format!("{message} or one of the init containers: [{}]", init.join(" "));
+            }
+            Err(Status::bad_request(message))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::container;
+
+    #[test]
+    fn the_container_is_the_named_or_the_only_one() {
+        let one = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}], "initContainers": [{"name": "i"}]}});
+        assert_eq!(container(&one, None), Ok("a".to_owned()));
+        assert_eq!(container(&one, Some("i")), Ok("i".to_owned()));
+        let message = |pod, asked| container(pod, asked).map_err(|status| status.message);
+        assert_eq!(message(&one, Some("x")), Err("container x is not valid for pod p".to_owned()));
+        let mut two = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
+        assert_eq!(
+            message(&two, None),
+            Err("a container name must be specified for pod p, choose one of: [a b]".to_owned())
+        );
+        two["metadata"]["annotations"] = json!({"kubectl.kubernetes.io/default-container": "b"});
+        assert_eq!(container(&two, None), Ok("b".to_owned()));
+    }
+}

@@ -1,0 +1,115 @@
+//! port-forward: connections to a pod's ports, over one connection of the client.
+//!
+//! kubectl speaks SPDY, since 1.31 inside a WebSocket, and opens a pair of streams for each connection ([`pairs`]). Libraries
+//! speak channels of a WebSocket: a pair for each port that the request names, which is one connection ([`channels`]).
+
+mod channels;
+mod pairs;
+
+use std::sync::Arc;
+
+use http::Request;
+use hyper::body::Incoming;
+use podium_types::object;
+use serde_json::Value;
+
+use crate::http::reply::Reply;
+use crate::http::{Context, Server};
+use crate::status::Status;
+use crate::streams::{Connection, PodStreams};
+
+use super::multiplex::{self, Input, Output};
+use super::websocket::Letters;
+use super::{spdy, websocket};
+
+const SPDY: &str = "portforward.k8s.io";
+const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
+/// Who names none speaks them too.
+const CHANNELS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
+/// A channel's number is a byte, and each port has two.
+const MOST_PORTS: usize = 128;
+
+/// A pod whose ports are forwarded.
+struct Target {
+    streams: Arc<dyn PodStreams>,
+    pod: Value,
+}
+
+impl Target {
+    /// Connects to a port; if that fails, it says so as kubelet does.
+    async fn connect(&self, port: u16) -> Result<Connection, String> {
+        let connected = self.streams.connect(&self.pod, port).await;
+        connected.map_err(|status| {
+            let (name, uid) = (object::name(&self.pod), object::uid(&self.pod));
+            format!("error forwarding port {port} to pod {name}, uid {uid}: {}", status.message)
+        })
+    }
+
+    /// Joins a stream with a connection of its own; `errors` hears why there is none.
+    async fn forward(&self, port: u16, input: &mut Input, output: &Output, errors: &Output) {
+        match self.connect(port).await {
+            Ok(connection) => multiplex::join(input, output, connection).await,
+            // Who is gone needs no reason.
+            Err(why) => drop(errors.send(why.as_bytes()).await),
+        }
+    }
+}
+
+impl Server {
+    pub(super) fn forward(
+        &self,
+        context: &Context<'_>,
+        pod: &Value,
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let target = Target { streams: Arc::clone(&self.streams), pod: pod.clone() };
+        let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
+        if spdy::is_asked(request.headers()) {
+            let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
+            tokio::spawn(async move {
+                match connection.await {
+                    Ok(connection) => pairs::serve(connection, target).await,
+                    Err(error) => lost(error),
+                }
+            });
+            return Ok(reply);
+        }
+        let protocols = [&[SPDY_IN_WEBSOCKET], &CHANNELS[..]].concat();
+        let (reply, protocol, socket) = websocket::upgrade(request, &protocols)?;
+        let is_spdy = protocol == SPDY_IN_WEBSOCKET;
+        let ports = if is_spdy { Vec::new() } else { ports(context.query.all("ports"))? };
+        tokio::spawn(async move {
+            match socket.await {
+                Ok(socket) if is_spdy => pairs::serve(websocket::joined(socket), target).await,
+                Ok(socket) => {
+                    channels::serve(socket, &ports, &target, Letters::of(protocol)).await;
+                }
+                Err(error) => lost(error),
+            }
+        });
+        Ok(reply)
+    }
+}
+
+/// The ports of a request, each in a parameter of its own or several with commas.
+fn ports<'a>(given: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Status> {
+    let parse = |text: &str| {
+        text.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
+            Status::bad_request(format!(
+                "invalid value for query parameter ports: {text:?} is not a port"
+            ))
+        })
+    };
+    let ports: Vec<u16> =
+        given.flat_map(|text| text.split(',')).map(parse).collect::<Result<_, _>>()?;
+    match ports.len() {
+        0 => Err(Status::bad_request("query parameter \"ports\" is required")),
+        count if count > MOST_PORTS => Err(Status::bad_request(format!(
+            "invalid value for query parameter ports: at most {MOST_PORTS} are forwarded at once"
+        ))),
+        _ => Ok(ports),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,83 @@
+//! port-forward over channels of a WebSocket: the port with index i has channel 2i for data and 2i + 1 for errors.
+//!
+//! Each message begins with its channel, and the first on each channel is the port, as two bytes, the lower one first. A
+//! channel has no end of its own: the socket is closed when the last connection has ended.
+
+use bytes::Bytes;
+use futures::stream::{SplitSink, SplitStream};
+use futures::{SinkExt as _, StreamExt as _, future};
+use tokio::sync::mpsc;
+use tokio_tungstenite::tungstenite::Message;
+
+use crate::http::streams::multiplex::{self, Input, Output, Part};
+use crate::http::streams::websocket::{self, Heard, Letters, Socket};
+
+use super::Target;
+
+/// Messages that wait for the socket.
+const MESSAGES_WAITING: usize = 8;
+
+/// Serves a client until it is gone, or until all its connections have ended.
+pub(super) async fn serve(socket: Socket, ports: &[u16], target: &Target, letters: Letters) {
+    let (sink, stream) = socket.split();
+    let (messages, waiting) = mpsc::channel(MESSAGES_WAITING);
+    let (inputs, connections): (Vec<_>, Vec<_>) = (0..)
+        .zip(ports)
+        .map(|(index, port)| {
+            let (parts, input) = multiplex::input();
+            let output =
+                |stream| Output { stream, frames: messages.clone(), frame: message, _place: None };
+            (parts, forward(target, *port, input, [output(2 * index), output(2 * index + 1)]))
+        })
+        .unzip();
+    // The connections have the others; with the last of them the messages end.
+    drop(messages);
+    tokio::select! {
+        _ = future::join(future::join_all(connections), send(sink, waiting, letters)) => {}
+        () = take(stream, &inputs, letters) => {}
+    }
+}
+
+async fn forward(target: &Target, port: u16, mut input: Input, [data, errors]: [Output; 2]) {
+    for output in [&data, &errors] {
+        if output.send(&port.to_le_bytes()).await.is_err() {
+            return;
+        }
+    }
+    target.forward(port, &mut input, &data, &errors).await;
+}
+
+fn message(channel: u32, bytes: &[u8], _: bool) -> Bytes {
+    // There are at most 128 ports.
+    [&[channel as u8], bytes].concat().into()
+}
+
+async fn send(
+    mut sink: SplitSink<Socket, Message>,
+    mut waiting: mpsc::Receiver<Bytes>,
+    letters: Letters,
+) {
+    while let Some(message) = waiting.recv().await {
+        if sink.send(letters.write(message)).await.is_err() {
+            return;
+        }
+    }
+    websocket::close(sink).await;
+}
+
+/// Passes on what the client sends, until it is gone.
+async fn take(mut stream: SplitStream<Socket>, inputs: &[mpsc::Sender<Part>], letters: Letters) {
+    while let Some(Ok(message)) = stream.next().await {
+        let bytes = match message.into() {
+            Heard::Bytes(bytes) => bytes,
+            Heard::Nothing => continue,
+            Heard::End => return,
+        };
+        let Some((channel, bytes)) = letters.read(&bytes) else { continue };
+        // Clients say nothing on channels for errors.
+        if let Some(parts) = inputs.get(usize::from(channel / 2)).filter(|_| channel % 2 == 0) {
+            // A connection that has ended takes nothing.
+            let _ = parts.send(Part::Data(bytes)).await;
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Requests that are for a pod, a Service or a node, and are passed on to it: `…/pods/[http:|https:]NAME[:PORT]/proxy/PATH`.
+//!
+//! ```text
+//!  may they? ── Called ──┬─► a pod ─────────────────────────┐
+//!                        ├─► a Service ── [`endpoints`] ────┴─► [`exchange`] ── PodStreams::reach ──► the pod
+//!                        └─► a node ── [`node`]
+//! ```
+//!
+//! A request gets nowhere but to the pod that it names, or to one of the Service's namespace: where that is, its node knows and not
+//! its object, which others may write. Of a pod in its node's network that is the node's address, never its loopback.
+
+pub(crate) mod endpoints;
+pub(in crate::http) mod exchange;
+mod links;
+mod node;
+pub(in crate::http) mod page;
+mod tls;
+
+use std::net::IpAddr;
+
+use http::{HeaderValue, Method, Request};
+use hyper::body::Incoming;
+use podium_types::resource::Action;
+use podium_types::{kind::resources, object};
+use serde_json::Value;
+
+use crate::auth::{Subject, User};
+use crate::http::reply::{self, Reply};
+use crate::http::route::ResourcePath;
+use crate::http::{Context, Server, receive};
+use crate::pipeline::{ListOptions, Served, Target};
+use crate::seams::{Ids as _, SystemIds};
+use crate::status::Status;
+
+use exchange::Way;
+
+/// Whom a path names, and how they are spoken to: `name`, `name:port` or `scheme:name:port`.
+#[derive(Debug, PartialEq, Eq)]
+struct Called<'a> {
+    tls: bool,
+    name: &'a str,
+    /// A number, or the name of a Service's port; empty if none is named.
+    port: &'a str,
+}
+
+impl<'a> Called<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let parts: Vec<&str> = text.split(':').collect();
+        let (scheme, name, port) = match parts.as_slice() {
+            [name] => ("http", *name, ""),
+            [name, port] => ("http", *name, *port),
+            [scheme, name, port] => (*scheme, *name, *port),
+            _ => return None,
+        };
+        let known = matches!(scheme, "http" | "https") && !name.is_empty();
+        known.then_some(Self { tls: scheme == "https", name, port })
+    }
+}
+
+/// A port of a pod.
+struct Door {
+    pod: Value,
+    port: u16,
+    tls: bool,
+}
+
+/// Where a request goes.
+enum Behind<'a> {
+    Pod(Door),
+    /// The node of this name.
+    Node(&'a str),
+}
+
+impl Server {
+    pub(in crate::http) async fn handle_proxy(
+        &self,
+        context: &Context<'_>,
+        path: &ResourcePath,
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let behind = match self.behind(context, path).await {
+            Ok(behind) => behind,
+            Err(status) => {
+                let time = self.clients.limits.refused_body;
+                receive::discard(request.into_body(), context.user, time).await;
+                return Err(status);
+            }
+        };
+        let (front, rest) = path.split(context.path);
+        match behind {
+            Behind::Node(name) => self.ask_node(context, name, rest, request).await,
+            Behind::Pod(_) if rest.is_empty() && is_visit(context) => {
+                redirect(&front, request.uri().query())
+            }
+            Behind::Pod(door) => {
+                let client = request.extensions().get::<IpAddr>().copied();
+                let way = Way { front, rest, client, memory: context.memory };
+                exchange::pass_on(&*self.streams, door, way, request).await
+            }
+        }
+    }
+
+    /// Who is meant, for somebody who may ask them.
+    async fn behind<'a>(
+        &self,
+        context: &Context<'_>,
+        path: &'a ResourcePath,
+    ) -> Result<Behind<'a>, Status> {
+        let verb = verb(context.method).ok_or_else(Status::method_not_allowed_on_path)?;
+        if !self.may_scrape(context, path, verb).await {
+            // With scheme and port, as Kubernetes asks: a role can allow one port of one pod.
+            self.pipeline.authorize_target(context.user, verb, &path.target()).await?;
+        }
+        let called = Called::parse(&path.name).ok_or_else(|| {
+            let kind = &path.resource.definition.names.singular;
+            Status::bad_request(format!("invalid {kind} request {:?}", path.name))
+        })?;
+        let target = Target { name: called.name, subresource: None, ..path.target() };
+        let object = self.pipeline.object(&target).await?;
+        self.admit_connection(context, path, "").await?;
+        match path.subresource.as_ref().map(|part| part.action) {
+            Some(Action::NodeProxy) => {
+                node::check_port(&called)?;
+                Ok(Behind::Node(called.name))
+            }
+            Some(Action::ServiceProxy) => {
+                Ok(Behind::Pod(self.door_of_service(&object, &called).await?))
+            }
+            _ => Ok(Behind::Pod(door_of_pod(object, &called)?)),
+        }
+    }
+
+    /// For a node's metrics `nodes/metrics` is enough, as with a kubelet: `nodes/proxy` reads the logs of all its pods, too.
+    async fn may_scrape(&self, context: &Context<'_>, path: &ResourcePath, verb: &str) -> bool {
+        let is_node = path.subresource.as_ref().is_some_and(|it| it.action == Action::NodeProxy);
+        let (resource, name) = (&*path.resource, path.name.as_str());
+        let subject = Subject::Object { resource, subresource: "metrics", namespace: "", name };
+        is_node
+            && node::is_metrics(path.split(context.path).1)
+            && self.pipeline.authorize(context.user, verb, subject).await.is_ok()
+    }
+
+    /// A ready pod of a Service. Slices may say anything: only pods of the Service's namespace count, at the addresses that they have.
+    async fn door_of_service(&self, service: &Value, called: &Called<'_>) -> Result<Door, Status> {
+        let (namespace, name) = (object::namespace(service), object::name(service));
+        let port = endpoints::port_name(service, called.port)?;
+        let options = ListOptions {
+            label_selector: format!("kubernetes.io/service-name={name}"),
+            resource_version: Some(0),
+            ..ListOptions::default()
+        };
+        let slices = self.pipeline.collection(&resources::ENDPOINT_SLICES, namespace)?;
+        let proxy = User::system("service-proxy");
+        let slices = self.pipeline.list(&proxy, &slices, &options).await?;
+        let slices: Vec<Value> = slices.items.iter().map(Served::value).collect();
+        let mut ready = endpoints::ready(&slices, port, namespace);
+        if !ready.is_empty() {
+            let first = SystemIds.random() % ready.len() as u128;
+            ready.rotate_left(first as usize);
+        }
+        let pods = self.pipeline.collection(&resources::PODS, namespace)?;
+        for endpoint in ready {
+            let pod = self.pipeline.object(&Target { name: endpoint.pod, ..pods.clone() }).await;
+            if let Ok(pod) = pod
+                && endpoints::has_address(&pod, endpoint.address)
+            {
+                return Ok(Door { pod, port: endpoint.port, tls: called.tls });
+            }
+        }
+        Err(Status::service_unavailable(format!("no endpoints available for service {name:?}")))
+    }
+}
+
+/// What the authorizer is asked; `None` for methods that are not passed on.
+fn verb(method: &Method) -> Option<&'static str> {
+    Some(match *method {
+        Method::GET | Method::HEAD => "get",
+        Method::POST => "create",
+        Method::PUT => "update",
+        Method::PATCH => "patch",
+        Method::DELETE => "delete",
+        // Kubernetes has no verb for it, so only those may use it who may do everything.
+        Method::OPTIONS => "",
+        _ => return None,
+    })
+}
+
+/// The port that is named, or else the first that the pod declares, or the usual one.
+fn door_of_pod(pod: Value, called: &Called<'_>) -> Result<Door, Status> {
+    let declared = || {
+        let containers = object::list_at(&pod, &["spec", "containers"]);
+        let first = containers.iter().find_map(|it| object::list_at(it, &["ports"]).first());
+        first.and_then(|port| object::i64_at(port, &["containerPort"]))
+    };
+    let port = match called.port {
+        "" => u16::try_from(declared().unwrap_or(if called.tls { 443 } else { 80 })).ok(),
+        port => port.parse().ok(),
+    };
+    let port = port.filter(|port| *port > 0).ok_or_else(|| {
+        Status::bad_request(format!("{:?} is not the number of a port", called.port))
+    })?;
+    if object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty() {
+        let name = object::name(&pod);
+        return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
+    }
+    Ok(Door { pod, port, tls: called.tls })
+}
+
+/// Whether somebody is looking at pages. Without a slash behind the root its relative links would lead astray.
+fn is_visit(context: &Context<'_>) -> bool {
+    matches!(*context.method, Method::GET | Method::HEAD) && !exchange::upgrades(context.headers)
+}
+
+fn redirect(front: &str, query: Option<&str>) -> Result<Reply, Status> {
+    let query = query.map(|query| format!("?{query}")).unwrap_or_default();
+    let location = HeaderValue::from_str(&format!("{front}/{query}")).map_err(Status::internal)?;
+    let mut moved = reply::empty(301);
+    moved.headers_mut().insert(http::header::LOCATION, location);
+    Ok(moved)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn names_have_schemes_and_ports() {
+        let called = |tls, name, port| Some(Called { tls, name, port });
+        for (text, expected) in [
+            ("a", called(false, "a", "")),
+            ("a:80", called(false, "a", "80")),
+            ("http:a:web", called(false, "a", "web")),
+            ("https:a:", called(true, "a", "")),
+            ("https:a", called(false, "https", "a")),
+            ("", None),
+            (":80", None),
+            ("ftp:a:21", None),
+            (":a:21", None),
+            ("https:a:1:2", None),
+        ] {
+            assert_eq!(Called::parse(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_pod_is_asked_at_the_named_the_declared_or_the_usual_port() {
+        let pod = |ports| json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{}, {"ports": ports}]}});
+        let port = |pod, text| {
+            let door = door_of_pod(pod, &Called::parse(text).expect("a name"));
+            door.map(|door| (door.port, door.tls)).map_err(|status| status.code)
+        };
+        let declared = json!([{"containerPort": 8080}, {"containerPort": 9090}]);
+        assert_eq!(port(pod(declared.clone()), "p"), Ok((8080, false)));
+        assert_eq!(port(pod(declared), "https:p:9443"), Ok((9443, true)));
+        assert_eq!(port(pod(json!([])), "p"), Ok((80, false)));
+        assert_eq!(port(pod(json!([])), "https:p:"), Ok((443, true)));
+        for text in ["p:http", "p:0", "p:65536", "p:-1"] {
+            assert_eq!(port(pod(json!([])), text), Err(400), "{text}");
+        }
+        assert_eq!(port(json!({"spec": {}}), "p"), Err(400), "it has no node yet");
+    }
+}

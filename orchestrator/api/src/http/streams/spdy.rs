@@ -1,0 +1,83 @@
+//! SPDY/3.1, the server's end: many streams over one connection, for clients of Kubernetes that know nothing newer.
+//!
+//! Two of them: `kubectl port-forward`, which sends SPDY through a WebSocket, and kubectl up to 1.30, which sends exec, attach
+//! and port-forward over bare SPDY.
+//!
+//! ```text
+//!  connection ── session ──► frame::Decoder ──► one Stream for each that the client opens
+//!                    ▲           └── headers (compressed with a dictionary)    │
+//!                    └──────────── frames ◄────────────────────────────────────┘
+//! ```
+//!
+//! Everything here is written by strangers: [`frame`] and [`headers`] do no I/O, take a bounded part of the memory, and
+//! answer nonsense with an error that ends the connection. Left out is what these clients do not use: streams that the
+//! server opens, priorities, and windows, which they neither keep to nor open again.
+//!
+//! Our own code, because the one published crate is a few months old and serves one project, while this is a few hundred
+//! lines that have to bear anybody's bytes.
+
+mod dictionary;
+mod frame;
+mod headers;
+mod session;
+
+use http::header::{CONNECTION, UPGRADE};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+
+use crate::http::reply::{self, Reply};
+use crate::status::Status;
+
+use super::websocket::has_word;
+
+#[cfg(test)]
+pub(super) use frame::tests as client;
+pub(super) use session::{Stream, serve};
+
+const PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
+
+/// Reads what comes in pieces to its end, for the fuzzer.
+pub(in crate::http) fn read_all(pieces: &[&[u8]]) {
+    let mut decoder = frame::Decoder::default();
+    for piece in pieces {
+        decoder.bytes.extend_from_slice(piece);
+        while let Ok(Some(_)) = decoder.next() {}
+    }
+}
+
+/// Whether a request asks for SPDY.
+pub(in crate::http) fn is_asked(headers: &HeaderMap) -> bool {
+    has_word(headers, UPGRADE, "SPDY/3.1") && has_word(headers, CONNECTION, "upgrade")
+}
+
+/// Agrees on SPDY with the first protocol in it that the client offers and that is one of ours. Gives the answer, the protocol, and
+/// what becomes of the connection afterwards.
+///
+/// # Errors
+/// 400 if the client offers none of them.
+pub(in crate::http) fn upgrade(
+    mut request: Request<Incoming>,
+    ours: &[&'static str],
+) -> Result<
+    (Reply, &'static str, impl Future<Output = hyper::Result<TokioIo<Upgraded>>> + Send + use<>),
+    Status,
+> {
+    // One header line for each protocol, or one for all.
+    let lines = request.headers().get_all(PROTOCOL).iter().filter_map(|line| line.to_str().ok());
+    let offered: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
+    let known = |offered: &&str| ours.iter().find(|ours| *ours == offered).copied();
+    let Some(protocol) = offered.iter().find_map(known) else {
+        let message =
+            format!("none of the stream protocols {offered:?} is supported, only {ours:?}");
+        return Err(Status::bad_request(message));
+    };
+    let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
+    let answers = reply.headers_mut();
+    answers.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
+    answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    answers.insert(PROTOCOL, HeaderValue::from_static(protocol));
+    let upgrade = hyper::upgrade::on(&mut request);
+    Ok((reply, protocol, async move { Ok(TokioIo::new(upgrade.await?)) }))
+}

@@ -1,0 +1,194 @@
+//! Frames: bytes in, what they say out, and the few that the server sends. No I/O.
+//!
+//! ```text
+//!  control   1 | version 3 (15 bits) | type (16) | flags (8) | length (24) | type's own fields
+//!  data      0 | stream (31)                     | flags (8) | length (24) | bytes
+//! ```
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use thiserror::Error;
+
+use super::headers::{HeaderReader, Headers};
+
+/// Headers are a few words, other control frames a few numbers.
+const MOST_CONTROL_BYTES: usize = 16 * 1024;
+
+const CONTROL: u32 = 0x8000_0000;
+const VERSION_3: u32 = 3 << 16;
+const SYN_STREAM: u32 = 1;
+const SYN_REPLY: u32 = 2;
+const RST_STREAM: u32 = 3;
+const PING: u32 = 6;
+const HEADERS: u32 = 8;
+/// The flag of the sender's last frame of a stream.
+const FIN: u8 = 1;
+
+/// Why a connection was given up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub(in super::super) enum SpdyError {
+    /// No client of ours sends so much.
+    #[error("a SPDY frame or its headers are too large")]
+    TooLarge,
+    /// Not compressed as agreed, or not a list.
+    #[error("the headers of a SPDY frame make no sense")]
+    Headers,
+    /// Another version, or too short for its type.
+    #[error("a SPDY frame makes no sense")]
+    Frame,
+    /// The connection broke.
+    #[error("the SPDY connection broke")]
+    Broken,
+}
+
+/// What the client says.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Frame {
+    /// It opens a stream.
+    Open { stream: u32, headers: Headers, last: bool },
+    /// A part of a stream; a long frame comes in several. `last`: it says no more on this stream.
+    Data { stream: u32, part: Bytes, last: bool },
+    /// It gives a stream up.
+    Reset { stream: u32 },
+    /// To be sent back.
+    Ping(u32),
+}
+
+/// Takes the client's bytes apart.
+#[derive(Debug, Default)]
+pub(super) struct Decoder {
+    /// What has been read and not been understood yet.
+    pub(super) bytes: BytesMut,
+    headers: HeaderReader,
+    /// The data frame that is being read.
+    data: Option<Rest>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Rest {
+    stream: u32,
+    length: usize,
+    last: bool,
+}
+
+impl Decoder {
+    /// The next frame; `None` if more bytes are needed. After an error there is no other.
+    pub(super) fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
+        loop {
+            if let Some(rest) = self.data {
+                return Ok(self.part(rest));
+            }
+            let Some(head) = self.bytes.first_chunk::<8>() else { return Ok(None) };
+            let [a, b, c, d, flags, x, y, z] = *head;
+            let word = u32::from_be_bytes([a, b, c, d]);
+            let length = u32::from_be_bytes([0, x, y, z]) as usize;
+            let last = flags & FIN != 0;
+            if word & CONTROL == 0 {
+                self.bytes.advance(8);
+                if length > 0 {
+                    self.data = Some(Rest { stream: word, length, last });
+                    continue;
+                }
+                return Ok(Some(Frame::Data { stream: word, part: Bytes::new(), last }));
+            }
+            if length > MOST_CONTROL_BYTES {
+                return Err(SpdyError::TooLarge);
+            }
+            if self.bytes.len() < 8 + length {
+                return Ok(None);
+            }
+            self.bytes.advance(8);
+            let body = self.bytes.split_to(length);
+            if word & !0xffff != CONTROL | VERSION_3 {
+                return Err(SpdyError::Frame);
+            }
+            if let Some(frame) = self.control(word & 0xffff, last, &body)? {
+                return Ok(Some(frame));
+            }
+        }
+    }
+
+    /// As much of a data frame as is there.
+    fn part(&mut self, rest: Rest) -> Option<Frame> {
+        if self.bytes.is_empty() {
+            return None;
+        }
+        let part = self.bytes.split_to(rest.length.min(self.bytes.len())).freeze();
+        let length = rest.length - part.len();
+        self.data = (length > 0).then_some(Rest { length, ..rest });
+        Some(Frame::Data { stream: rest.stream, part, last: rest.last && length == 0 })
+    }
+
+    fn control(&mut self, kind: u32, last: bool, body: &[u8]) -> Result<Option<Frame>, SpdyError> {
+        let number = || {
+            let word = body.first_chunk::<4>().ok_or(SpdyError::Frame)?;
+            Ok(u32::from_be_bytes(*word) & !CONTROL)
+        };
+        Ok(match kind {
+            SYN_STREAM => {
+                // Behind the stream are another one and a priority, which mean nothing here.
+                let headers = self.headers.read(body.get(10..).ok_or(SpdyError::Frame)?)?;
+                Some(Frame::Open { stream: number()?, headers, last })
+            }
+            SYN_REPLY | HEADERS => {
+                // Nobody wants them, but the next ones rest on them.
+                self.headers.read(body.get(4..).ok_or(SpdyError::Frame)?)?;
+                let stream = number()?;
+                last.then(|| Frame::Data { stream, part: Bytes::new(), last })
+            }
+            RST_STREAM => Some(Frame::Reset { stream: number()? }),
+            PING => Some(Frame::Ping(number()?)),
+            // Settings, windows, and the announcement that the connection will be closed: it will.
+            _ => None,
+        })
+    }
+}
+
+fn control(kind: u32, length: usize) -> BytesMut {
+    let mut frame = BytesMut::with_capacity(8 + length);
+    frame.put_u32(CONTROL | VERSION_3 | kind);
+    frame.put_u32(length as u32);
+    frame
+}
+
+/// Accepts a stream, with no headers. `first`: it is the connection's first reply.
+///
+/// The block of headers is stored, not compressed, so that it needs nothing of those before; what stands in front of it
+/// begins the zlib stream and names the dictionary.
+pub(super) fn reply(stream: u32, first: bool) -> Bytes {
+    const BEGINNING: &[u8] = &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2];
+    // Four zeros (no pairs) in a stored block, and an empty one: all that was said can be read.
+    const NO_HEADERS: &[u8] = &[0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
+    let block = [if first { BEGINNING } else { &[] }, NO_HEADERS].concat();
+    let mut frame = control(SYN_REPLY, 4 + block.len());
+    frame.put_u32(stream);
+    frame.put_slice(&block);
+    frame.freeze()
+}
+
+/// Refuses a stream that was opened.
+pub(super) fn refuse(stream: u32) -> Bytes {
+    const REFUSED_STREAM: u32 = 3;
+    let mut frame = control(RST_STREAM, 8);
+    frame.put_u32(stream);
+    frame.put_u32(REFUSED_STREAM);
+    frame.freeze()
+}
+
+/// Sends a ping back.
+pub(super) fn ping(id: u32) -> Bytes {
+    let mut frame = control(PING, 4);
+    frame.put_u32(id);
+    frame.freeze()
+}
+
+/// Bytes of a stream, fewer than 16 MiB; `last`: there will be no more.
+pub(super) fn data(stream: u32, bytes: &[u8], last: bool) -> Bytes {
+    let mut frame = BytesMut::with_capacity(8 + bytes.len());
+    frame.put_u32(stream);
+    frame.put_u32((u32::from(if last { FIN } else { 0 }) << 24) | bytes.len() as u32);
+    frame.put_slice(bytes);
+    frame.freeze()
+}
+
+#[cfg(test)]
+pub(in crate::http::streams) mod tests;

@@ -1,0 +1,149 @@
+//! A connection that speaks SPDY, and its streams.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::http::streams::multiplex::{self, Input, Output, PIECE_BYTES, Part};
+
+use super::frame::{self, Decoder, Frame, SpdyError};
+use super::headers::Headers;
+
+/// Open at once; a forwarded connection takes two. With what may wait for each of them this bounds a client's memory.
+const MOST_STREAMS: usize = 512;
+/// Frames that wait for the connection, of all streams.
+const FRAMES_WAITING: usize = 8;
+/// How long a client may take to close a connection on which everything has been said.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A stream that the client opened.
+pub(in super::super) struct Stream {
+    pub(in super::super) headers: Headers,
+    pub(in super::super) input: Input,
+    pub(in super::super) output: Output,
+}
+
+/// Serves a connection: `work` gets the streams as the client opens them. Ends with the client, or when `work` has ended and
+/// all that it said has been sent.
+pub(in super::super) async fn serve<S, W>(
+    connection: S,
+    work: impl FnOnce(mpsc::Receiver<Stream>) -> W,
+) -> Result<(), SpdyError>
+where
+    S: AsyncRead + AsyncWrite,
+    W: Future<Output = ()>,
+{
+    let (mut reader, writer) = split(connection);
+    let (opened, streams) = mpsc::channel(1);
+    let (frames, waiting) = mpsc::channel(FRAMES_WAITING);
+    let work = work(streams);
+    // Both ends hold senders of frames; when they are dropped, the writer has an end.
+    let both = async {
+        tokio::select! {
+            result = Incoming::new(opened, frames).take(&mut reader) => result,
+            () = work => Ok(()),
+        }
+    };
+    tokio::try_join!(both, write(writer, waiting))?;
+    // A connection that is closed with something unread takes back what was sent.
+    let mut nowhere = tokio::io::sink();
+    let rest = tokio::io::copy(&mut reader, &mut nowhere);
+    let _ = tokio::time::timeout(PATIENCE, rest).await;
+    Ok(())
+}
+
+/// Sends frames until nobody can send any more, and then an end.
+async fn write(
+    mut writer: impl AsyncWrite + Unpin,
+    mut frames: mpsc::Receiver<Bytes>,
+) -> Result<(), SpdyError> {
+    let broken = |_| SpdyError::Broken;
+    while let Some(frame) = frames.recv().await {
+        writer.write_all(&frame).await.map_err(broken)?;
+        if frames.is_empty() {
+            writer.flush().await.map_err(broken)?;
+        }
+    }
+    writer.shutdown().await.map_err(broken)
+}
+
+/// What the client says, on its way to the streams.
+struct Incoming {
+    opened: mpsc::Sender<Stream>,
+    frames: mpsc::Sender<Bytes>,
+    places: Arc<Semaphore>,
+    streams: BTreeMap<u32, mpsc::Sender<Part>>,
+    replied: bool,
+}
+
+impl Incoming {
+    fn new(opened: mpsc::Sender<Stream>, frames: mpsc::Sender<Bytes>) -> Self {
+        let places = Arc::new(Semaphore::new(MOST_STREAMS));
+        Self { opened, frames, places, streams: BTreeMap::new(), replied: false }
+    }
+
+    /// Never ends well: the client's end is an error too, so that nothing waits for it.
+    async fn take(mut self, reader: &mut (impl AsyncRead + Unpin)) -> Result<(), SpdyError> {
+        let mut decoder = Decoder::default();
+        loop {
+            while let Some(frame) = decoder.next()? {
+                self.frame(frame).await?;
+            }
+            decoder.bytes.reserve(PIECE_BYTES);
+            let read = reader.read_buf(&mut decoder.bytes).await;
+            if read.map_err(|_| SpdyError::Broken)? == 0 {
+                return Err(SpdyError::Broken);
+            }
+        }
+    }
+
+    async fn frame(&mut self, frame: Frame) -> Result<(), SpdyError> {
+        match frame {
+            Frame::Open { stream, headers, last } => self.open(stream, headers, last).await?,
+            Frame::Data { stream, part, last } => {
+                // What belongs to no stream was under way when the stream ended.
+                let Some(parts) = self.streams.get(&stream) else { return Ok(()) };
+                if !part.is_empty() {
+                    let _ = parts.send(Part::Data(part)).await;
+                }
+                if last {
+                    let _ = parts.send(Part::End).await;
+                }
+            }
+            Frame::Reset { stream } => drop(self.streams.remove(&stream)),
+            // The client's own have odd numbers; others would be answers to ours.
+            Frame::Ping(id) if id % 2 == 1 => self.say(frame::ping(id)).await?,
+            Frame::Ping(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn open(&mut self, stream: u32, headers: Headers, last: bool) -> Result<(), SpdyError> {
+        self.streams.retain(|_, parts| !parts.is_closed());
+        let place = Arc::clone(&self.places).try_acquire_owned();
+        let (Ok(place), false) = (place, self.streams.contains_key(&stream)) else {
+            return self.say(frame::refuse(stream)).await;
+        };
+        let (parts, input) = multiplex::input();
+        if last {
+            let _ = parts.send(Part::End).await;
+        }
+        self.streams.insert(stream, parts);
+        self.say(frame::reply(stream, !self.replied)).await?;
+        self.replied = true;
+        let output =
+            Output { stream, frames: self.frames.clone(), frame: frame::data, _place: Some(place) };
+        self.opened.send(Stream { headers, input, output }).await.map_err(|_| SpdyError::Broken)
+    }
+
+    async fn say(&self, frame: Bytes) -> Result<(), SpdyError> {
+        self.frames.send(frame).await.map_err(|_| SpdyError::Broken)
+    }
+}
+
+#[cfg(test)]
+mod tests;

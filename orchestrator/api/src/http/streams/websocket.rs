@@ -1,0 +1,183 @@
+//! From a request to a WebSocket (RFC 6455).
+
+mod letters;
+
+use bytes::{Bytes, BytesMut};
+use futures::stream::SplitSink;
+use futures::{SinkExt as _, Stream, StreamExt as _};
+use http::header::{
+    CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE,
+};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+
+pub(super) use letters::Letters;
+
+use crate::http::reply::{self, Reply};
+use crate::status::Status;
+
+use super::multiplex::PIECE_BYTES;
+
+/// Clients send at most 32 KiB of input at a time; this is room enough, and not a way to fill the memory.
+const MOST_MESSAGE_BYTES: usize = 1024 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
+
+/// A WebSocket with a client.
+pub(in crate::http) type Socket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// Whether a header that is a list of words has this one.
+pub(super) fn has_word(headers: &HeaderMap, name: http::header::HeaderName, word: &str) -> bool {
+    let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+    texts.flat_map(|text| text.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
+}
+
+/// Whether a request asks for a WebSocket.
+pub(in crate::http) fn is_asked(headers: &HeaderMap) -> bool {
+    has_word(headers, UPGRADE, "websocket") && has_word(headers, CONNECTION, "upgrade")
+}
+
+/// What the client offers, in its order.
+fn offered(headers: &HeaderMap) -> Vec<&str> {
+    let texts =
+        headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
+    texts.flat_map(|text| text.split(',')).map(str::trim).collect()
+}
+
+/// Agrees on one of our protocols and gives the answer, and what becomes of the connection afterwards. An empty name among
+/// ours is for clients that offer none.
+///
+/// # Errors
+/// 400 if the request does not ask for a WebSocket, or for no protocol that there is.
+pub(in crate::http) fn upgrade<B>(
+    mut request: Request<B>,
+    ours: &[&'static str],
+) -> Result<
+    (Reply, &'static str, impl Future<Output = hyper::Result<Socket>> + Send + use<B>),
+    Status,
+> {
+    let headers = request.headers();
+    let key = headers.get(SEC_WEBSOCKET_KEY);
+    let (true, Some(key)) = (is_asked(headers), key) else {
+        return Err(Status::bad_request("Upgrade request required"));
+    };
+    let mut offered = offered(headers);
+    if offered.is_empty() {
+        offered.push("");
+    }
+    let Some(protocol) = ours.iter().find(|ours| offered.contains(ours)) else {
+        let message =
+            format!("none of the WebSocket protocols {offered:?} is supported, only {ours:?}");
+        return Err(Status::bad_request(message));
+    };
+    let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
+    let answers = reply.headers_mut();
+    answers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    if !protocol.is_empty() {
+        answers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
+    }
+    let accept =
+        HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(Status::internal)?;
+    answers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    let upgrade = hyper::upgrade::on(&mut request);
+    let socket = async move {
+        let upgraded = TokioIo::new(upgrade.await?);
+        let config = WebSocketConfig::default()
+            .max_message_size(Some(MOST_MESSAGE_BYTES))
+            .max_frame_size(Some(MOST_MESSAGE_BYTES))
+            .read_buffer_size(BUFFER_BYTES)
+            .write_buffer_size(0);
+        Ok(WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config)).await)
+    };
+    Ok((reply, protocol, socket))
+}
+
+/// What a client says.
+pub(super) enum Heard {
+    Bytes(Bytes),
+    /// Nothing for whoever reads the bytes. Pings are answered by the library.
+    Nothing,
+    /// It closes the socket.
+    End,
+}
+
+impl From<Message> for Heard {
+    /// What is called a text is taken as its bytes: some clients send input of programs so.
+    fn from(message: Message) -> Self {
+        match message {
+            Message::Binary(bytes) => Self::Bytes(bytes),
+            Message::Text(text) => Self::Bytes(text.into()),
+            Message::Close(_) => Self::End,
+            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => Self::Nothing,
+        }
+    }
+}
+
+/// Sends messages until there are no more, or the client is gone, which has nothing to say.
+pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = Message>) {
+    let (mut sink, mut heard) = socket.split();
+    let say = async {
+        let mut messages = std::pin::pin!(messages);
+        while let Some(message) = messages.next().await {
+            if sink.send(message).await.is_err() {
+                return;
+            }
+        }
+        close(sink).await;
+    };
+    // That it is gone is heard while there is nothing to say.
+    let hear = async { while let Some(Ok(_)) = heard.next().await {} };
+    tokio::select! {
+        () = say => {}
+        () = hear => {}
+    }
+}
+
+/// Closes a socket on which everything has been said.
+pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
+    let close = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+    // The client closes too; what it still sends is of no interest, nor whether it is there.
+    let _ = sink.send(Message::Close(Some(close))).await;
+    let _ = sink.close().await;
+}
+
+/// The bytes of a socket's binary messages as one stream, wherever they were cut. Empty ones, which kubectl sends, are
+/// nothing in it.
+pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
+    let (ours, theirs) = duplex(2 * PIECE_BYTES);
+    tokio::spawn(async move {
+        let (mut sink, mut messages) = socket.split();
+        let (mut reader, mut writer) = split(ours);
+        let take = async {
+            while let Some(Ok(message)) = messages.next().await {
+                match message.into() {
+                    Heard::Bytes(bytes) if writer.write_all(&bytes).await.is_err() => return,
+                    Heard::End => return,
+                    Heard::Bytes(_) | Heard::Nothing => {}
+                }
+            }
+        };
+        let say = async {
+            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+            while reader.read_buf(&mut piece).await.is_ok_and(|count| count > 0) {
+                if sink.send(Message::Binary(piece.split().freeze())).await.is_err() {
+                    return;
+                }
+                piece.reserve(PIECE_BYTES);
+            }
+            close(sink).await;
+        };
+        tokio::select! {
+            () = take => {}
+            () = say => {}
+        }
+    });
+    theirs
+}
