@@ -86,7 +86,8 @@ impl Language {
 
     fn pattern(&self, pattern: &str) -> Result<Rc<Regex>, String> {
         remembered(&self.patterns, PATTERNS_MAX, pattern, || {
-            Regex::new(&with_ascii_classes(pattern)).map_err(|error| short(&error.to_string()))
+            Regex::new(&podium_types::re2::translate(pattern)?)
+                .map_err(|error| short(&error.to_string()))
         })
     }
 
@@ -135,26 +136,6 @@ fn remembered<Made>(
     }
     memory.insert(text.to_owned(), Rc::clone(&made));
     Ok(made)
-}
-
-/// In RE2, digits, letters and spaces are those of ASCII.
-fn with_ascii_classes(pattern: &str) -> String {
-    let (mut ascii, mut characters) = (String::new(), pattern.chars());
-    while let Some(character) = characters.next() {
-        let escaped = if character == '\\' { characters.next() } else { None };
-        match escaped {
-            Some('d') => ascii.push_str("[[:digit:]]"),
-            Some('D') => ascii.push_str("[[:^digit:]]"),
-            Some('w') => ascii.push_str("[[:word:]]"),
-            Some('W') => ascii.push_str("[[:^word:]]"),
-            Some('s') => ascii.push_str("[[:space:]]"),
-            Some('S') => ascii.push_str("[[:^space:]]"),
-            // Themselves there, and the ends of a word here.
-            Some(bracket @ ('<' | '>')) => ascii.push(bracket),
-            other => ascii.extend([character].into_iter().chain(other)),
-        }
-    }
-    ascii
 }
 
 /// An error of the library in the words of Kubernetes' CEL.

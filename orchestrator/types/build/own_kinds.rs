@@ -42,7 +42,11 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("Extender", extender()),
         ("ExtenderResource", extender_resource()),
     ];
-    let all = all.into_iter().chain(access::definitions()).chain(stub_domain::definitions()).chain(trouble::definitions());
+    let all = all
+        .into_iter()
+        .chain(access::definitions())
+        .chain(stub_domain::definitions())
+        .chain(trouble::definitions());
     let all = all.chain(telemetry_export::definitions());
     all.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
 }

@@ -29,6 +29,7 @@ pub mod openapi;
 pub mod qos;
 pub mod quantity;
 pub mod quota;
+pub mod re2;
 pub mod requirements;
 pub mod resource;
 pub mod schema;
