@@ -22,7 +22,6 @@ const IDLE_WINDOW: Duration = Duration::from_secs(10);
 const PODS: usize = 50;
 /// For p50 and p99: half of what a pod without a sidecar took at first.
 const START_GOALS_MS: [f64; 2] = [445.0, 655.0];
-const MEMORY_GOAL_MIB: f64 = 48.0;
 /// The kubectl that starts the pods.
 const KUBECTL: u32 = 37;
 
@@ -81,7 +80,7 @@ fn memory_table(used: &Memory) -> String {
     for name in memory::PROCESSES {
         row(name, used.of(name), String::new());
     }
-    row("these together", used.together(), judged(used.together(), MEMORY_GOAL_MIB, "MiB"));
+    row("these together", used.together(), judged(used.together(), memory::VOTER_GOAL_MIB, "MiB"));
     row(memory::SHIM, used.of(memory::SHIM), String::new());
     row("MemTotal − MemAvailable", used.taken(), String::new());
     row(memory::FILES, used.of(memory::FILES), String::new());

@@ -1,4 +1,4 @@
-//! Three voters and a worker of 256 MiB: what they hold in memory, and what the loss of a machine costs.
+//! Three voters and a worker of 256 MiB: what the loss of a machine costs.
 //!
 //! A machine is lost by cutting its power. Writers at the others tell how long no write was acknowledged; a Deployment with a
 //! pod on every machine tells when the lost one was replaced. Emulated machines run with longer timings (the rig's factor).
@@ -16,18 +16,15 @@ use podium_qemu_tests::{ClusterOptions, debian};
 use serde_json::Value;
 
 use crate::Bench;
-use crate::figures::{Table, judged, spread};
+use crate::figures::{Table, spread};
 use crate::guest::LIMIT;
-use crate::memory;
 
 const ROUNDS: usize = 5;
 /// Of the simulator.
 const SEEDS: &str = "1000";
-const VOTERS: u16 = 3;
+pub(crate) const VOTERS: u16 = 3;
 const MACHINES: u16 = VOTERS + 1;
 const MEMORY_MEBIBYTES: u32 = 256;
-const VOTER_GOAL_MIB: f64 = 64.0;
-const WORKER_GOAL_MIB: f64 = 32.0;
 
 /// A pod on every machine, as the scheduler spreads them.
 const SPREAD: &str = "
@@ -56,14 +53,7 @@ struct Loss {
 }
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
-    let options = bench.options("bench-losses", MACHINES)?;
-    let options = ClusterOptions {
-        memory_mebibytes: MEMORY_MEBIBYTES,
-        expect: Some(VOTERS.into()),
-        ..options
-    };
-    let mut rig = Rig::boot(&options)?;
-    let memory = memory_table(&mut rig)?;
+    let mut rig = boot(bench, "bench-losses")?;
     rig.apply(SPREAD)?;
     rig.kubectl.run(&["rollout", "status", "deployment/spread", POD_LIMIT])?;
     let (mut leaders, mut others) = (Vec::new(), Vec::new());
@@ -92,7 +82,14 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
             [column(|it| it.gap), column(|it| it.bound), column(|it| it.running)];
         table.row(&[name.to_owned(), gap, bound, running]);
     }
-    Ok(memory + &table.finish() + &simulated(bench)?)
+    Ok(table.finish() + &simulated(bench)?)
+}
+
+/// Three voters and a worker.
+pub(crate) fn boot(bench: &mut Bench, name: &str) -> anyhow::Result<Rig> {
+    let options = bench.options(name, MACHINES)?;
+    let expect = Some(VOTERS.into());
+    Rig::boot(&ClusterOptions { memory_mebibytes: MEMORY_MEBIBYTES, expect, ..options })
 }
 
 /// The same losses with the timings that real machines have, in the simulator's virtual time: its own words.
@@ -104,34 +101,6 @@ fn simulated(bench: &Bench) -> anyhow::Result<String> {
         text += &format!("- {}", String::from_utf8(debian::run(command)?)?);
     }
     Ok(text)
-}
-
-fn memory_table(rig: &mut Rig) -> anyhow::Result<String> {
-    let mut table = Table::new(
-        "Memory of 256 MiB machines in a cluster of three voters and a worker, idle with one pod: MiB, medians of five",
-        &["", "`node`", "`init` + `init net` + `node`", "goal", "MemTotal − MemAvailable"],
-    );
-    // A Machine tells what it is in the cluster only a moment after its Node is Ready.
-    let voters = rig.until("three voters", |rig| {
-        let voters = rig.voters()?;
-        Ok((voters.len() == usize::from(VOTERS)).then_some(voters))
-    })?;
-    let worker = rig.ready_nodes()?.into_iter().find(|name| !voters.contains(name));
-    let leader = machine_name(rig.leader()?);
-    let follower = voters.iter().find(|name| **name != leader).cloned();
-    let machines = [
-        ("voter that leads", Some(leader), VOTER_GOAL_MIB),
-        ("voter", follower, VOTER_GOAL_MIB),
-        ("worker", worker, WORKER_GOAL_MIB),
-    ];
-    for (what, name, goal) in machines {
-        let used = memory::measure(&rig.kubectl, &name.context(what)?)?;
-        let (node, together) = (used.of("`node`"), used.together());
-        let number = |value: f64| format!("{value:.1}");
-        let goal = judged(together, goal, "MiB");
-        table.row(&[what.to_owned(), number(node), number(together), goal, number(used.taken())]);
-    }
-    Ok(table.finish())
 }
 
 /// Cuts a machine's power, waits until its pod runs elsewhere, and makes the cluster whole again.

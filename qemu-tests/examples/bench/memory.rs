@@ -9,8 +9,12 @@ use crate::guest::SETTLE;
 
 const SAMPLES: usize = 5;
 
+/// For all of [`PROCESSES`] together.
+pub(crate) const VOTER_GOAL_MIB: f64 = 40.0;
+/// What `node` has written to: heap, stacks, relocations. The rest of it is its program, which lies in the initramfs.
+pub(crate) const OWN: &str = "own";
 /// Podium's own, on every machine.
-pub(crate) const PROCESSES: [&str; 3] = ["`init`", "`init net`", "`node`"];
+pub(crate) const PROCESSES: [&str; 3] = ["`init`", "`init net` and `init record`", "`node`"];
 /// One for each pod.
 pub(crate) const SHIM: &str = "`shim`, of one pod";
 /// The programs themselves lie there.
@@ -35,6 +39,7 @@ const LOOK: &str = r#"
 for p in /proc/[0-9]*; do
   pss=$(awk '/^Pss:/ {print $2}' $p/smaps_rollup 2>/dev/null)
   [ -n "$pss" ] && echo "$(cat $p/comm) ${p#/proc/} $pss"
+  [ "$(cat $p/comm 2>/dev/null)" = node ] && awk '/^Pss_Anon:/ {print "own 0", $2}' $p/smaps_rollup
 done
 awk '/^(MemTotal|MemAvailable|Shmem):/ {sub(":", "", $1); print $1, 0, $2}' /proc/meminfo
 "#;
@@ -83,10 +88,11 @@ fn sample(text: &str) -> BTreeMap<&'static str, f64> {
         let kibibytes: f64 = words.next().and_then(|it| it.parse().ok()).unwrap_or_default();
         let name = match (name, process) {
             ("init", "1") => "`init`",
-            ("init", _) => "`init net`",
+            ("init", _) => "`init net` and `init record`",
             ("node", _) => "`node`",
             // libcontainer runs from a sealed copy of the program, which the kernel names so.
             ("shim" | "exe", _) => SHIM,
+            (OWN, _) => OWN,
             ("MemTotal", _) => "total",
             ("MemAvailable", _) => "available",
             ("Shmem", _) => FILES,
