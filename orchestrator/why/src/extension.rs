@@ -97,6 +97,13 @@ fn behind(inquiry: &Inquiry<'_>, reference: &Value) -> Option<Finding> {
     }
     let bring = "Bring its server back.";
     Some(match service::one(&place, name) {
+        _ if place.is_spent() => Finding::new(
+            Reason::NoEndpoints,
+            format!(
+                "Service {namespace}/{name} has no ready endpoint, and its namespace has too much to read to say why"
+            ),
+            bring,
+        ),
         Some(trouble) if trouble.is_wrong() => {
             let finding = trouble.into_finding();
             Finding { because: format!("in namespace {namespace}, {}", finding.because), ..finding }

@@ -105,6 +105,11 @@ impl<'a> Glance<'a> {
         serde_json::from_slice(self.bytes).unwrap_or_default()
     }
 
+    /// What it takes to read it whole.
+    pub(crate) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
     pub(crate) fn name(&self) -> &'a str {
         self.metadata.name
     }

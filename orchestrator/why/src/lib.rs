@@ -113,6 +113,11 @@ impl Look<'_> {
         let inquiry = Inquiry::new(self);
         let mut found = self.find(&inquiry, namespace, kind, object)?.into_iter();
         let found = if further { found.find(|it| it.name == name) } else { found.next() };
+        if inquiry.is_spent(namespace) {
+            let told = Place::new(&inquiry, namespace).incomplete();
+            let about = found.map_or_else(|| told.about.clone(), |it| it.about);
+            return Ok(Trouble { name: name.to_owned(), about, ..told });
+        }
         let found = found.ok_or(Unanswered::NotFound)?;
         // What seems well may have died since, and what waits will not go on.
         Ok(match cluster::no_quorum(&inquiry).filter(|_| found.severity >= Severity::Waiting) {

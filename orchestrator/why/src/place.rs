@@ -16,6 +16,10 @@ use crate::{Look, Reason, pod, service, workload};
 
 /// How often one look goes through all nodes or all pods for a detail. Without the detail a sentence is still true.
 const SEARCHES_MAX: u32 = 32;
+/// What one look parses for a namespace, of objects that it may come to again and again. Each namespace has its own.
+const PARSED_BYTES_MAX: usize = 32 << 20;
+/// To search bytes for a word counts as parsing one in so many.
+const SEARCHED_PER_PARSED: usize = 8;
 /// Of one object. A ReplicaSet has one for each pod that it made in the last hour.
 const EVENTS_MAX: usize = 4096;
 /// So much of an object's name is surely in the names of its events.
@@ -29,6 +33,8 @@ pub(crate) const REPEATED_WITHIN_SECONDS: i64 = 150;
 pub(crate) struct Inquiry<'a> {
     pub(crate) look: Look<'a>,
     searches: Cell<u32>,
+    /// The bytes that were asked for, by namespace.
+    parsed: RefCell<BTreeMap<String, usize>>,
     pub(crate) nodes: OnceCell<Vec<pod::NodeMarks>>,
 }
 
@@ -42,7 +48,7 @@ pub(crate) struct Place<'a> {
     pods: OnceCell<Owned<'a>>,
     sets: OnceCell<Owned<'a>>,
     jobs: OnceCell<Owned<'a>>,
-    pub(crate) slices: OnceCell<BTreeMap<&'a str, Vec<Glance<'a>>>>,
+    pub(crate) slices: OnceCell<BTreeMap<&'a str, service::Slices<'a>>>,
     pub(crate) templates: OnceCell<Vec<service::Template>>,
     /// Why pods have no node, by what they ask for and what the scheduler has said.
     pub(crate) placements: RefCell<BTreeMap<String, Finding>>,
@@ -57,7 +63,7 @@ pub(crate) struct Said {
 
 impl<'a> Inquiry<'a> {
     pub(crate) fn new(look: Look<'a>) -> Self {
-        Self { look, searches: Cell::new(0), nodes: OnceCell::new() }
+        Self { look, searches: Cell::new(0), parsed: RefCell::default(), nodes: OnceCell::new() }
     }
 
     /// The namespace is empty for what is of the whole cluster.
@@ -98,6 +104,11 @@ impl<'a> Inquiry<'a> {
             .filter_map(|it| serde_json::from_slice(it).ok())
     }
 
+    /// Whether something of a namespace was left unread. What is found there from then on may be false, and is not told.
+    pub(crate) fn is_spent(&self, namespace: &str) -> bool {
+        self.parsed.borrow().get(namespace).is_some_and(|it| *it > PARSED_BYTES_MAX)
+    }
+
     /// Whether one more search may be made.
     pub(crate) fn may_search(&self) -> bool {
         self.searches.replace(self.searches.get().saturating_add(1)) < SEARCHES_MAX
@@ -121,7 +132,47 @@ impl<'a> Place<'a> {
     }
 
     pub(crate) fn get(&self, resource: GroupResource, name: &str) -> Option<Value> {
-        self.inquiry.get(resource, self.name, name)
+        self.read(&ObjectKey::new(resource, self.name, name).storage_key())
+    }
+
+    /// The node of a pod, at the cost of the pod's namespace.
+    pub(crate) fn node(&self, name: &str) -> Option<Value> {
+        self.read(&ObjectKey::new(resources::NODES, "", name).storage_key())
+    }
+
+    /// The object with all its fields, unless the budget is spent.
+    pub(crate) fn whole(&self, glance: &Glance<'_>) -> Option<Value> {
+        self.affords(glance.size()).then(|| glance.whole())
+    }
+
+    fn read(&self, key: &str) -> Option<Value> {
+        let bytes = self.inquiry.look.state.get(key).filter(|it| self.affords(it.len()))?;
+        serde_json::from_slice(bytes).ok()
+    }
+
+    /// After the first no, never again.
+    fn affords(&self, bytes: usize) -> bool {
+        let mut all = self.inquiry.parsed.borrow_mut();
+        let parsed = all.entry(self.name.to_owned()).or_default();
+        *parsed = parsed.saturating_add(bytes);
+        *parsed <= PARSED_BYTES_MAX
+    }
+
+    /// See [`Inquiry::is_spent`].
+    pub(crate) fn is_spent(&self) -> bool {
+        self.inquiry.is_spent(self.name)
+    }
+
+    /// That the budget is spent.
+    pub(crate) fn incomplete(&self) -> Trouble {
+        let about = About::new("Namespace", "", self.name);
+        let finding = Finding::new(
+            Reason::Incomplete,
+            "it has more to read than one look may, so this answer is incomplete",
+            "Ask for one pod or workload; mend or delete those that are very large",
+        );
+        let told = finding.told(&about, &format!("Not all of {about} was examined"));
+        Trouble { namespace: self.name.to_owned(), ..told }
     }
 
     pub(crate) fn about(&self, kind: &str, name: &str) -> About {
@@ -157,11 +208,16 @@ impl<'a> Place<'a> {
         reason: &str,
         fits: impl Fn(&Value) -> bool,
     ) -> Option<Said> {
+        if self.is_spent() {
+            return None;
+        }
         let name = object::name(of);
         let begins = name.get(..EVENT_NAME_BYTES).map_or_else(|| format!("{name}."), str::to_owned);
         let prefix = ObjectKey::prefix(&resources::EVENTS, Some(self.name)) + &begins;
         let stored = self.inquiry.look.state.under(&prefix, EVENTS_MAX);
-        let events = stored.into_iter().filter(|it| mentions(it, reason));
+        let events =
+            stored.into_iter().take_while(|it| self.affords(it.len() / SEARCHED_PER_PARSED));
+        let events = events.filter(|it| mentions(it, reason) && self.affords(it.len()));
         let events = events.filter_map(|it| serde_json::from_slice::<Value>(it).ok());
         let is_meant = |it: &Value| {
             it["reason"] == reason && it["involvedObject"]["uid"] == object::uid(of) && fits(it)
@@ -183,6 +239,7 @@ impl<'a> Place<'a> {
         let mut all = workload::all(self);
         all.extend(service::all(self));
         all.retain(Trouble::is_wrong);
+        all.extend(self.is_spent().then(|| self.incomplete()));
         all
     }
 

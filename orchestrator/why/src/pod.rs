@@ -80,7 +80,7 @@ impl<'p> Pod<'p, '_> {
     }
 
     fn node(self) -> Option<Value> {
-        self.place.inquiry.get(resources::NODES, "", self.node_name())
+        self.place.node(self.node_name())
     }
 
     /// As kubectl takes it: `web-1 -n shop`.

@@ -116,6 +116,8 @@ reasons! {
     NoEndpoints,
     /// Finalizers keep what was deleted.
     FinalizerWaits,
+    /// A namespace has more to read than one look may: not all of it was examined.
+    Incomplete,
     /// A node is cordoned.
     Cordoned,
     /// Somebody has paused or suspended it.

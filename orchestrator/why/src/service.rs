@@ -1,5 +1,8 @@
 //! Services that lead nowhere: for what is wrong with their pods, for their selector, or for their ports.
 
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+
 use podium_types::LabelSelector;
 use podium_types::kind::resources;
 use podium_types::namespace::{DEFAULT, SYSTEM};
@@ -27,6 +30,22 @@ pub(crate) struct Template {
     labels: Value,
 }
 
+/// The EndpointSlices of one Service. They are parsed once, when they are first asked for.
+#[derive(Default)]
+pub(crate) struct Slices<'a> {
+    glances: Vec<Glance<'a>>,
+    leads: OnceCell<Leads>,
+}
+
+/// What they say.
+#[derive(Default)]
+struct Leads {
+    /// The pod of the first ready endpoint; empty if that is no pod.
+    ready: Option<String>,
+    /// The names of their ports.
+    ports: BTreeSet<String>,
+}
+
 /// Each that leads nowhere costs a walk through the pods, so no more are examined than are listed.
 pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
     let mut walks = 0;
@@ -37,7 +56,7 @@ pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
             (walks <= LISTED_MAX).then(|| empty(place, &service))
         })
     });
-    told.filter(Trouble::is_wrong).collect()
+    told.take_while(|_| !place.is_spent()).filter(Trouble::is_wrong).collect()
 }
 
 /// How the Service of this name is.
@@ -48,7 +67,7 @@ pub(crate) fn one(place: &Place<'_>, name: &str) -> Option<Trouble> {
 
 /// Whether a Service has a ready endpoint.
 pub(crate) fn has_endpoint(place: &Place<'_>, name: &str) -> bool {
-    slices(place, name).any(|slice| ready_endpoint(&slice).is_some())
+    leads(place, name, |it| it.ready.is_some())
 }
 
 /// How it is, if something is behind it or nothing has to be.
@@ -64,9 +83,7 @@ fn serving(place: &Place<'_>, service: &Value) -> Option<Trouble> {
     if BUILT_IN.contains(&(place.name, name)) && selector(service).is_none() {
         return Some(about.fine("is served by the nodes"));
     }
-    let pod = slices(place, name).find_map(|slice| {
-        ready_endpoint(&slice).map(|it| text(it, &["targetRef", "name"]).to_owned())
-    })?;
+    let pod = leads(place, name, |it| it.ready.clone())?;
     let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());
     Some(match pod.and_then(|pod| wrong_port(place, service, &pod)) {
         Some(finding) => finding.told(&about, &format!("{about} misses its pods")),
@@ -107,7 +124,9 @@ fn empty(place: &Place<'_>, service: &Value) -> Trouble {
     };
     if let Some(ready) = pods.iter().find(|it| it.serves()) {
         let waits = || Finding::waiting(Reason::Starting, "its pods are about to be entered");
-        return wrong_port(place, service, &ready.whole())
+        return place
+            .whole(ready)
+            .and_then(|pod| wrong_port(place, service, &pod))
             .unwrap_or_else(waits)
             .told(&about, &nowhere);
     }
@@ -130,17 +149,28 @@ fn selector(service: &Value) -> Option<LabelSelector> {
     labels.as_object().is_some_and(|it| !it.is_empty()).then(|| LabelSelector::from_map(labels))
 }
 
-fn slices<'p>(place: &'p Place<'_>, service: &str) -> impl Iterator<Item = Value> + use<'p> {
+/// Asks what the slices of a Service say.
+fn leads<T>(place: &Place<'_>, service: &str, ask: impl FnOnce(&Leads) -> T) -> T {
     let all = place.slices.get_or_init(|| {
-        let mut all = std::collections::BTreeMap::<_, Vec<_>>::new();
+        let mut all = BTreeMap::<_, Slices<'_>>::new();
         for slice in place.inquiry.glances(&resources::ENDPOINT_SLICES, Some(place.name)) {
             let service = slice.metadata.labels.get("kubernetes.io/service-name").copied();
-            all.entry(service.unwrap_or_default()).or_default().push(slice);
+            all.entry(service.unwrap_or_default()).or_default().glances.push(slice);
         }
         all
     });
-    let own: &'p [Glance<'p>] = all.get(service).map_or(&[], Vec::as_slice);
-    own.iter().map(Glance::whole)
+    let Some(own) = all.get(service) else { return ask(&Leads::default()) };
+    ask(own.leads.get_or_init(|| {
+        let (mut ready, mut ports) = (None, BTreeSet::new());
+        for slice in own.glances.iter().map(Glance::whole) {
+            let pod = ready_endpoint(&slice).map(|it| text(it, &["targetRef", "name"]).to_owned());
+            ready = ready.or(pod);
+            ports.extend(
+                list_at(&slice, &["ports"]).iter().map(|it| text(it, &["name"]).to_owned()),
+            );
+        }
+        Leads { ready, ports }
+    }))
 }
 
 fn ready_endpoint(slice: &Value) -> Option<&Value> {
@@ -151,18 +181,14 @@ fn ready_endpoint(slice: &Value) -> Option<&Value> {
 fn wrong_port(place: &Place<'_>, service: &Value, pod: &Value) -> Option<Finding> {
     let declared: Vec<&Value> =
         pod::containers(pod).flat_map(|it| list_at(it, &["ports"])).collect();
-    let is_declared = |target: &Value| {
-        declared.iter().any(|it| it["containerPort"] == *target || it["name"] == *target)
-    };
+    let known =
+        declared.iter().flat_map(|it| [it["containerPort"].to_string(), it["name"].to_string()]);
+    let known: BTreeSet<String> = known.collect();
+    let is_declared = |target: &Value| known.contains(&target.to_string());
     let ports = list_at(service, &["spec", "ports"]);
     // Other pods may have a name that this one lacks.
     let is_led = |port: &Value| {
-        let has = |slice: Value| {
-            list_at(&slice, &["ports"])
-                .iter()
-                .any(|it| text(it, &["name"]) == text(port, &["name"]))
-        };
-        slices(place, object::name(service)).any(has)
+        leads(place, object::name(service), |it| it.ports.contains(text(port, &["name"])))
     };
     let unnamed = ports
         .iter()
@@ -214,7 +240,7 @@ fn maker(place: &Place<'_>, selector: &LabelSelector) -> Option<Trouble> {
 
 /// No pod has these labels; what pods have under the same keys shows a slip of the pen.
 fn unmatched(place: &Place<'_>, selector: &LabelSelector) -> Finding {
-    let mut offered = std::collections::BTreeSet::new();
+    let mut offered = BTreeSet::new();
     for pod in place.pods().values().flatten().filter(|it| it.is_active()) {
         let own = selector.requirements().iter().filter_map(|it| {
             pod.metadata.labels.get(it.key.as_str()).map(|value| format!("{}={value}", it.key))

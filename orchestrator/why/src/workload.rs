@@ -39,16 +39,19 @@ pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
                 (*kind, owner),
                 ("ReplicaSet", Some("Deployment")) | ("Job", Some("CronJob"))
             ) {
-                all.extend(examine(place, kind, &it.whole()).into_iter().filter(Trouble::is_wrong));
+                let Some(object) = place.whole(&it) else { return all };
+                let found = examine(place, kind, &object);
+                all.extend(found.into_iter().filter(|it| it.is_wrong() && !place.is_spent()));
             }
         }
     }
     for ((kind, name), pods) in place.pods() {
         if kind.is_empty() {
             let unwell = pods.iter().filter(|it| !it.is_calm());
-            all.extend(unwell.map(|it| pod::told(place, &it.whole())));
+            let told = unwell.map_while(|it| place.whole(it)).map(|it| pod::told(place, &it));
+            all.extend(told.filter(|_| !place.is_spent()));
         } else if !KINDS.iter().any(|(known, _)| known == kind) {
-            all.extend(foreign(place, kind, name));
+            all.extend(foreign(place, kind, name).into_iter().filter(|_| !place.is_spent()));
         }
     }
     all
@@ -73,7 +76,7 @@ pub(crate) fn groups<'g>(
 ) -> Vec<Group> {
     let mut groups = BTreeMap::<Reason, Group>::new();
     for glance in pods.filter(|it| !it.is_calm()) {
-        let object = glance.whole();
+        let Some(object) = place.whole(glance) else { break };
         let Some((doing, finding)) = pod::examine(place, &object) else { continue };
         let is_over = doing == pod::FAILED
             && (object["status"]["reason"] == "Terminated"
@@ -161,7 +164,7 @@ fn lasting(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
             let own = of(place.pods(), "ReplicaSet", set.name());
             let lacks = set.spec.replicas.saturating_sub(active(own));
             if lacks > 0 && refusal.is_none() {
-                refusal = refused(place, about, &set.whole(), lacks);
+                refusal = place.whole(set).and_then(|set| refused(place, about, &set, lacks));
             }
             pods.extend(own);
         }
@@ -234,8 +237,9 @@ fn job(place: &Place<'_>, about: &About, job: &Value) -> Vec<Trouble> {
     if let Some(failed) = holds(job, "Failed").or(holds(job, "FailureTarget")) {
         let verdict = quote(text(failed, &["message"]));
         let newest = pods.iter().filter(|it| !it.is_calm()).max_by_key(|it| it.created());
-        let last =
-            newest.and_then(|it| pod::examine(place, &it.whole())).filter(|it| it.0 == pod::FAILED);
+        let last = newest
+            .and_then(|it| pod::examine(place, &place.whole(it)?))
+            .filter(|it| it.0 == pod::FAILED);
         let finding = match last {
             Some((_, last)) => Finding {
                 reason: if last.reason == Reason::PodFailed {
@@ -280,7 +284,7 @@ fn cron_job(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
         return vec![finding.told(about, &format!("{about} cannot make its Job"))];
     }
     match of(place.jobs(), "CronJob", &about.name).iter().max_by_key(|it| it.created()) {
-        Some(newest) => job(place, about, &newest.whole()),
+        Some(newest) => place.whole(newest).map(|it| job(place, about, &it)).unwrap_or_default(),
         None => vec![about.fine("waits for its time")],
     }
 }

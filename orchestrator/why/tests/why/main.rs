@@ -1,5 +1,6 @@
 //! Faults as the cluster writes them down, and what is said of them. That it does write so, the campaign `troubles` shows.
 
+mod budget;
 mod cluster;
 mod pods;
 mod workloads;
