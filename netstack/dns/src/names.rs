@@ -203,7 +203,7 @@ impl Names {
             Data::Server { port, target, addresses } => wire::name(&target).map(|target| {
                 // The ports of one target come together.
                 if reply.additionals.last().is_none_or(|last| last.name != target) {
-                    let own = addresses.into_iter().map(|it| record(target.clone(), it.into()));
+                    let own = addresses.iter().map(|&it| record(target.clone(), it.into()));
                     reply.additionals.extend(own);
                 }
                 RData::SRV(SRV::new(PRIORITY, WEIGHT, port, target))

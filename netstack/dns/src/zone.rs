@@ -19,6 +19,7 @@ mod service;
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use self::service::Entry;
 pub use self::service::{Backend, Port, Service, ServiceKind};
@@ -34,7 +35,7 @@ pub(crate) enum Data {
     /// PTR.
     Pointer(String),
     /// SRV, and the addresses that its target has.
-    Server { port: u16, target: String, addresses: Vec<IpAddr> },
+    Server { port: u16, target: String, addresses: Arc<[IpAddr]> },
     /// TXT.
     Text(&'static str),
     /// NS.

@@ -81,7 +81,7 @@ impl Entry {
             ServiceKind::External(target) => return Some(Self::Alias(plain(&target))),
             ServiceKind::Cluster(addresses) => (false, addresses),
             ServiceKind::Headless => {
-                let mut all: Vec<&Port> = backends.iter().flat_map(|it| &*it.ports).collect();
+                let mut all: Vec<&Port> = ports_of(&backends).collect();
                 all.sort_unstable();
                 all.dedup();
                 ports = all.into_iter().cloned().collect();
@@ -176,15 +176,15 @@ impl Hosts {
                 if records.len() >= most {
                     break;
                 }
-                let ports = pod.iter().flat_map(|it| &*it.ports).filter(|port| is_meant(port));
+                let ports = ports_of(pod).filter(|port| is_meant(port));
                 let addresses = sorted(pod.iter().take(most).map(|it| it.address).collect());
-                records.extend(servers(ports, &pod[0].name(base), &addresses));
+                let left = most - records.len();
+                records.extend(servers(ports, &pod[0].name(base), &addresses, left));
             }
         } else {
             let ports = self.ports.iter().filter(|port| is_meant(port));
-            records.extend(servers(ports, base, &self.addresses));
+            records.extend(servers(ports, base, &self.addresses, most));
         }
-        records.truncate(most);
         if records.is_empty() { Answer::NoData } else { Answer::Records(records) }
     }
 }
@@ -198,17 +198,28 @@ impl Backend {
     }
 }
 
-/// One record for each number among the ports.
+/// The ports of these pods. Those of one slice share a list, which comes once.
+fn ports_of(backends: &[Backend]) -> impl Iterator<Item = &Port> {
+    let mut lists: Vec<&Arc<[Port]>> = backends.iter().map(|it| &it.ports).collect();
+    lists.sort_unstable_by_key(|list| Arc::as_ptr(list).cast::<Port>());
+    lists.dedup_by(|one, other| Arc::ptr_eq(one, other));
+    lists.into_iter().flat_map(|list| list.iter())
+}
+
+/// One record for each number among the ports, and no more than `most`.
 fn servers<'a>(
     ports: impl Iterator<Item = &'a Port>,
     target: &str,
     addresses: &[IpAddr],
+    most: usize,
 ) -> Vec<Data> {
     let mut numbers: Vec<u16> = ports.map(|it| it.port).collect();
     numbers.sort_unstable();
     numbers.dedup();
-    let server = |port| Data::Server { port, target: target.into(), addresses: addresses.into() };
-    numbers.into_iter().map(server).collect()
+    let addresses: Arc<[IpAddr]> = addresses.into();
+    let server =
+        |port| Data::Server { port, target: target.into(), addresses: Arc::clone(&addresses) };
+    numbers.into_iter().take(most).map(server).collect()
 }
 
 /// An address as one label, which neither begins nor ends with a dash.
@@ -225,4 +236,36 @@ pub(super) fn undashed(label: &str) -> Option<IpAddr> {
     }
     let v4 = label.replace('-', ".").parse().map(IpAddr::V4);
     v4.or_else(|_| label.replace('-', ":").parse().map(IpAddr::V6)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ports(count: u16) -> Arc<[Port]> {
+        (1..=count).map(|port| Port { name: format!("p{port}"), protocol: "tcp", port }).collect()
+    }
+
+    #[test]
+    fn ports_that_pods_share_are_walked_once() {
+        let lists = [ports(3), ports(4)];
+        let pod = |last: u8| Backend {
+            hostname: None,
+            address: IpAddr::from([10, 0, 0, last]),
+            ports: Arc::clone(&lists[usize::from(last % 2)]),
+        };
+        let pods: Vec<Backend> = (0..100).map(pod).collect();
+        assert_eq!(ports_of(&pods).count(), 7);
+    }
+
+    #[test]
+    fn no_more_servers_are_made_than_fit_and_they_share_their_addresses() {
+        let records = servers(ports(100).iter(), "db", &[IpAddr::from([10, 0, 0, 1])], 2);
+        let [Data::Server { addresses: one, .. }, Data::Server { addresses: other, .. }] =
+            records.as_slice()
+        else {
+            panic!("not two servers: {records:?}");
+        };
+        assert!(Arc::ptr_eq(one, other));
+    }
 }

@@ -54,7 +54,7 @@ fn called(name: &str) -> Answer<'static> {
 }
 
 fn server(port: u16, target: &str, addresses: &[IpAddr]) -> Data {
-    Data::Server { port, target: target.to_owned(), addresses: addresses.to_vec() }
+    Data::Server { port, target: target.to_owned(), addresses: addresses.into() }
 }
 
 #[test]
