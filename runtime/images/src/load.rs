@@ -18,10 +18,11 @@ use thiserror::Error;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::time::timeout;
 
-use crate::config::Platform;
+use crate::config::{Limits, Platform};
 use crate::pull::{Unusable, blocking, chain, unpack_file};
 use crate::reference::{Digest, Reference};
 use crate::store::{ImageRecord, NameRecord, StoreError};
+use crate::unpack::UnpackError;
 use crate::usage::DiskSpace;
 use crate::{Inner, inherit};
 use archive::Archive;
@@ -88,8 +89,13 @@ pub(crate) async fn run(
 
 /// The archive and what it unpacks to are there at once.
 fn fits(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
-    let spare_bytes = disk.free_bytes.saturating_sub(disk.total_bytes / 100 * free_percent);
+    let spare_bytes = spare(disk, free_percent);
     if bytes > spare_bytes / 2 { Err(LoadError::Room { bytes, spare_bytes }) } else { Ok(()) }
+}
+
+/// The bytes that are free beyond what has to stay so.
+fn spare(disk: DiskSpace, free_percent: u64) -> u64 {
+    disk.free_bytes.saturating_sub(disk.total_bytes / 100 * free_percent)
 }
 
 async fn receive(
@@ -163,9 +169,17 @@ fn unpack_layer(inner: &Inner, archive: &Archive, layer: &Layer) -> Result<(), L
     }
     let file = archive.file(&layer.path)?;
     let bytes = file.limit();
-    match unpack_file(&inner.store, file, bytes, &layer.diff_id, &inner.config.limits) {
+    // The archive's length says little about what its layers unpack to.
+    let usual = inner.config.limits;
+    let spare_bytes = spare(inner.store.disk_space()?, usual.free_percent);
+    let limits = Limits { layer_bytes: usual.layer_bytes.min(spare_bytes), ..usual };
+    match unpack_file(&inner.store, file, bytes, &layer.diff_id, &limits) {
         Ok(actual) => verify("layer content (diff id)", &layer.diff_id, &actual),
         Err(Unusable::Disk(source)) => Err(source.into()),
+        Err(Unusable::Layer(UnpackError::TooLarge(reason))) => Err(invalid(format!(
+            "{}: {reason}; the disk has {spare_bytes} bytes to spare",
+            layer.path
+        ))),
         Err(Unusable::Layer(source)) => Err(invalid(format!("{}: {}", layer.path, chain(&source)))),
     }
 }
@@ -192,6 +206,37 @@ fn invalid(reason: impl Into<String>) -> LoadError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Images;
+    use crate::config::Config;
+
+    /// An archive of one file.
+    pub(super) fn archive_of(name: &str, content: &[u8]) -> Archive {
+        let mut builder = tar::Builder::new(tempfile::tempfile().unwrap());
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::Regular);
+        header.set_size(content.len() as u64);
+        builder.append_data(&mut header, name, content).unwrap();
+        Archive::open(builder.into_inner().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_layer_unpacks_to_no_more_than_the_disk_can_spare() {
+        let empty = [0_u8; 1024];
+        let archive = archive_of("layer.tar", &empty);
+        let layer =
+            Layer { path: "layer.tar".to_owned(), digest: None, diff_id: Digest::of(&empty) };
+        let unpacked = |free_percent: u64| {
+            let folder = tempfile::tempdir().unwrap();
+            let limits = Limits { free_percent, ..Limits::default() };
+            let images =
+                Images::open(folder.path(), Config { limits, ..Config::default() }).unwrap();
+            unpack_layer(&images.inner, &archive, &layer)
+        };
+        unpacked(0).unwrap();
+        // More than the whole disk: nothing is to spare, however empty it is.
+        let refused = unpacked(101).unwrap_err().to_string();
+        assert!(refused.contains("the disk has 0 bytes to spare"), "{refused}");
+    }
 
     #[test]
     fn a_tenth_of_the_disk_stays_free() {

@@ -5,6 +5,7 @@
 //! configuration, and a layer is known by its diff id alone.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -26,8 +27,8 @@ const ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.
 pub(super) enum Entry {
     /// A manifest, or an index of several.
     Layout(Digest),
-    /// Files.
-    Docker { config: String, layers: Vec<String> },
+    /// Files, whose paths all names of the image share.
+    Docker { config: Arc<str>, layers: Arc<[String]> },
 }
 
 /// An image whose documents are what their digests say.
@@ -117,7 +118,14 @@ fn docker(archive: &Archive) -> Result<Listed, LoadError> {
     let list = archive.read("manifest.json", MANIFEST_BYTES_MAX)?;
     let mut listed = Listed::new();
     for Item { config, repo_tags, layers } in parse::<Vec<Item>>("manifest.json", &list)? {
-        let (entry, names) = (Entry::Docker { config, layers }, repo_tags.unwrap_or_default());
+        if layers.len() > LAYERS_MAX {
+            let count = layers.len();
+            return Err(invalid(format!(
+                "an image has {count} layers; 1 to {LAYERS_MAX} are possible"
+            )));
+        }
+        let entry = Entry::Docker { config: config.into(), layers: layers.into() };
+        let names = repo_tags.unwrap_or_default();
         if listed.len() + names.len() > NAMES_MAX {
             return Err(invalid(format!("the archive has more than {NAMES_MAX} names")));
         }
@@ -152,7 +160,7 @@ impl Entry {
                 if let Ok(expected) = format!("sha256:{}", digits.unwrap_or_default()).parse() {
                     verify("config", &expected, &Digest::of(&bytes))?;
                 }
-                image(archive, &bytes, layers.into_iter().map(|path| (path, None)), platform)?
+                image(archive, &bytes, layers.iter().map(|path| (path.clone(), None)), platform)?
             }
         };
         name.digest().map(|expected| verify("manifest", expected, &found.digest)).transpose()?;
@@ -231,4 +239,23 @@ fn path(digest: &Digest) -> String {
 fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, LoadError> {
     serde_json::from_slice(bytes)
         .map_err(|error| invalid(format!("{what} cannot be read: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::archive_of;
+    use super::*;
+
+    #[test]
+    fn too_many_layers_are_refused_before_names_are_given_out() {
+        let with = |count: usize| {
+            let layers = vec![""; count];
+            let list = serde_json::json!([{"Config": "c", "RepoTags": ["a:1"], "Layers": layers}]);
+            docker(&archive_of("manifest.json", list.to_string().as_bytes()))
+        };
+        assert!(with(LAYERS_MAX).is_ok());
+        assert!(
+            matches!(with(LAYERS_MAX + 1), Err(LoadError::Invalid(why)) if why.contains("layers"))
+        );
+    }
 }
