@@ -18,6 +18,8 @@ use crate::reader::{Batch, Container, Kind, Line, Source};
 
 /// An answer is read only so that its connection can be used again.
 const ANSWER_BYTES: usize = 64 * 1024;
+/// No object has a longer name.
+const NAME_BYTES: usize = 253;
 
 /// The way to one receiver.
 pub(crate) struct Otlp<'a> {
@@ -122,9 +124,15 @@ fn of_container(shipper: &Shipper, container: &Container) -> Attributes {
     let pod = pod.unwrap_or_default();
     let owners = owners(&pod);
     let service = object::label(&pod, "app.kubernetes.io/name").or(owners.last().map(|it| it.1));
-    all.push(("service.name", service.unwrap_or(name).into()));
-    all.extend(owners.into_iter().map(|(key, name)| (key, name.into())));
+    all.push(("service.name", short(service.unwrap_or(name))));
+    all.extend(owners.into_iter().map(|(key, name)| (key, short(name))));
     all
+}
+
+/// A tenant may call an owner anything. A batch has room for a name, without what JSON makes six bytes of.
+fn short(name: &str) -> Value {
+    let end = (0..=NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
+    name[..end].replace(char::is_control, "").into()
 }
 
 /// From the nearest on.
@@ -194,4 +202,16 @@ fn attributes(all: Attributes) -> Value {
 fn sentence(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_cut_between_letters() {
+        assert_eq!(short("web"), "web");
+        assert_eq!(short("w\u{1}eb"), "web");
+        assert_eq!(short(&"é".repeat(500_000)), "é".repeat(126));
+    }
 }

@@ -15,10 +15,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::Shipper;
 
-/// A batch is full with so much text, and may have twice as much. With what OTLP puts around each line that stays below the MiB that
-/// proxies take by default.
+/// A batch is full with so much text, as JSON spells it. No more is read of a log at once.
 const BATCH_BYTES: usize = 128 * 1024;
 const BATCH_LINES: usize = 2000;
+/// It is full too when it takes so much as OTLP. The last read may add six times [`BATCH_BYTES`]: that stays below the MiB that proxies
+/// take by default.
+const BODY_BYTES: usize = 224 * 1024;
+/// What OTLP puts around a line, and around a source, at most.
+const AROUND_LINE: usize = 144;
+const AROUND_SOURCE: usize = 4096;
 
 /// Lines, by who has said them.
 #[derive(Default)]
@@ -88,18 +93,29 @@ impl Batch {
 
     /// If so, there may be more at once.
     pub(crate) fn is_full(&self) -> bool {
-        self.bytes >= BATCH_BYTES || self.lines >= BATCH_LINES
+        let body = self.bytes + self.lines * AROUND_LINE + self.sources.len() * AROUND_SOURCE;
+        self.bytes >= BATCH_BYTES || self.lines >= BATCH_LINES || body >= BODY_BYTES
     }
 
     fn add(&mut self, source: Source, lines: Vec<Line>) {
         self.lines += lines.len();
-        self.bytes += lines.iter().map(|line| line.text.len()).sum::<usize>();
+        self.bytes += lines.iter().map(|line| escaped_bytes(&line.text)).sum::<usize>();
         match self.sources.iter_mut().find(|(known, _)| *known == source) {
             Some((_, known)) => known.extend(lines),
             None if lines.is_empty() => {}
             None => self.sources.push((source, lines)),
         }
     }
+}
+
+/// What a text takes in JSON.
+fn escaped_bytes(text: &str) -> usize {
+    let each = text.bytes().map(|byte| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
+        _ if byte < b' ' => 6,
+        _ => 1,
+    });
+    each.sum()
 }
 
 impl Reader {
@@ -141,5 +157,20 @@ impl Reader {
         };
         self.has_moved = write().is_err();
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_fills_a_batch_as_json_spells_it() {
+        let all: String = ('\0'..='é').collect();
+        assert_eq!(escaped_bytes(&all) + 2, serde_json::to_string(&all).expect("JSON").len());
+        let (mut batch, text) = (Batch::default(), "\u{1}".repeat(BATCH_BYTES / 5));
+        let line = Line { time: Timestamp::UNIX_EPOCH, kind: Kind::Unknown, text };
+        batch.add(Source::Machine("kernel"), vec![line]);
+        assert!(batch.is_full());
     }
 }
