@@ -193,7 +193,7 @@ vm: test-deps
 
 # All that the gate has no time for, or only for less of.
 long: simulator image test-deps
-	PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + binary(vm_kills)'
+	PODIUM=$(PODIUM) PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + binary(vm_kills)'
 	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.

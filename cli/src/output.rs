@@ -2,7 +2,7 @@
 //!
 //! Standard output has the result and nothing else. How far a command is goes to standard error: [`crate::progress`].
 
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IsTerminal as _, Write};
 use std::sync::OnceLock;
 
 use clap::ValueEnum;
@@ -40,6 +40,9 @@ pub(crate) fn tell(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> 
 pub(crate) fn log<'a>(said: impl IntoIterator<Item = &'a str>) -> anyhow::Result<bool> {
     let mut out = std::io::stdout().lock();
     if !is_json() {
+        if out.is_terminal() {
+            return lines(&mut out, said.into_iter().map(harmless));
+        }
         return lines(&mut out, said);
     }
     let line = |line: &str| serde_json::json!({"line": line.trim_end()}).to_string();

@@ -20,6 +20,8 @@ use crate::progress;
 
 const LISTS: [&str; 2] = ["clusters", "users"];
 const AUTHORITY: &str = "certificate-authority-data";
+/// The extension by which a cluster is known to be a rig. Its address does not tell: a tunnel ends on 127.0.0.1 too.
+const RIG: &str = "podium.dev/rig";
 /// Whoever holds the lock writes one small file.
 const LOCK_LIMIT: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
@@ -48,8 +50,9 @@ pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyho
         let mut notes = File::options().append(true).create(true).open(notes(rig))?;
         writeln!(notes, "{}", file.display())?;
     }
+    let context = if rig.is_some() { as_rig(context) } else { context.clone() };
     edit(file, |config| {
-        name = put(config, context)?;
+        name = put(config, &context)?;
         config["current-context"] = json!(name);
         Ok(())
     })?;
@@ -78,7 +81,7 @@ pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
 
 /// A rig that is up again has another port: tells it to the files that still have the rig.
 pub(crate) fn renew(rig: &Layout) -> anyhow::Result<()> {
-    where_merged(rig, |config, context| put(config, context).map(drop)).map(drop)
+    where_merged(rig, |config, context| put(config, &as_rig(context)).map(drop)).map(drop)
 }
 
 /// Takes a rig out of all files that have it, and gives those.
@@ -126,14 +129,23 @@ fn cluster<'a>(config: &'a Value, name: &str) -> Option<&'a Value> {
     Some(&config["clusters"].as_array()?.iter().find(|it| it["name"] == name)?["cluster"])
 }
 
+fn is_rig(cluster: &Value) -> bool {
+    cluster["extensions"].as_array().is_some_and(|all| all.iter().any(|it| it["name"] == RIG))
+}
+
+fn as_rig(context: &Context) -> Context {
+    let mut context = context.clone();
+    let mut all = context.cluster["extensions"].as_array().cloned().unwrap_or_default();
+    all.retain(|it| it["name"] != RIG);
+    all.push(json!({"name": RIG, "extension": {"rig": true}}));
+    context.cluster["extensions"] = all.into();
+    context
+}
+
 /// Gives the context's name. Another cluster of the name is replaced only if it is a rig: the file may have the last copy of its key.
 fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
     let name = name(&context.name);
-    let may_go = |there: &Value| {
-        let is_rig =
-            there["server"].as_str().is_some_and(|it| it.starts_with("https://127.0.0.1:"));
-        is_rig || there[AUTHORITY] == context.cluster[AUTHORITY]
-    };
+    let may_go = |there: &Value| is_rig(there) || there[AUTHORITY] == context.cluster[AUTHORITY];
     ensure!(
         cluster(config, &name).is_none_or(may_go),
         "{name} is another cluster there: choose another --name, or take it out by `podium kubeconfig --remove --name {}`",

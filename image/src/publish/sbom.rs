@@ -4,7 +4,7 @@
 //! or tests. The programs are static, so Rust's own library and C libraries of the building machine are in them too.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context as _;
@@ -35,16 +35,25 @@ pub(super) struct Programs {
     needs: BTreeMap<String, BTreeSet<String>>,
 }
 
+/// The program in the folder of `$CARGO`, if it is there: `sudo -E` keeps that variable, and drops `$PATH`.
+fn of_toolchain(name: &str) -> PathBuf {
+    let beside = std::env::var_os("CARGO").map(|cargo| Path::new(&cargo).with_file_name(name));
+    beside.filter(|path| path.is_file()).unwrap_or_else(|| name.into())
+}
+
 impl Programs {
     pub(super) fn of(project: &Path) -> anyhow::Result<Self> {
-        let mut cargo = Command::new("cargo");
+        let mut cargo = Command::new(of_toolchain("cargo"));
+        // It asks rustc about the target.
+        cargo.env("RUSTC", of_toolchain("rustc"));
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
         cargo.args(IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| ["--package", *name]));
         let mut all = Self::read(&tool::ask("cargo", cargo.current_dir(project))?)?;
         let programs: Vec<String> =
             IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| all.called(name)).collect();
-        let rust = tool::ask("rustc", Command::new("rustc").arg("--version").current_dir(project))?;
+        let mut rustc = Command::new(of_toolchain("rustc"));
+        let rust = tool::ask("rustc", rustc.arg("--version").current_dir(project))?;
         let rust = rust.split(' ').nth(1).context("rustc tells no version")?;
         all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
         for (package, licence, by) in LIBRARIES {

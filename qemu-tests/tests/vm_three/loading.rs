@@ -8,10 +8,8 @@ use podium_qemu_tests::registry::content;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, image, podium, refused};
 use serde_json::{Value, json};
 
-pub(crate) const SCENARIOS: [Scenario; 2] = [
-    ("a loaded image runs on all machines without a registry", a_loaded_image_runs_everywhere),
-    ("a release of this image is believed, and has a podium that runs", a_release_is_whole),
-];
+pub(crate) const SCENARIOS: [Scenario; 1] =
+    [("a loaded image runs on all machines without a registry", a_loaded_image_runs_everywhere)];
 
 fn a_loaded_image_runs_everywhere(rig: &mut Rig) -> anyhow::Result<()> {
     const IMAGE: &str = "nowhere.invalid/loaded:1";
@@ -41,7 +39,9 @@ fn a_loaded_image_runs_everywhere(rig: &mut Rig) -> anyhow::Result<()> {
     refused(rig.podium(&["unload", IMAGE]), "is not loaded").map(drop)
 }
 
-fn a_release_is_whole(_: &mut Rig) -> anyhow::Result<()> {
+/// It needs the image, and no machine.
+#[test]
+fn a_release_is_whole() -> anyhow::Result<()> {
     let (work, image) = (tempfile::tempdir()?, image()?.display().to_string());
     let out = work.path().join("release").display().to_string();
     podium(&["release", &out, "--image", &image, "--throw-away-key"])?;

@@ -91,6 +91,14 @@ fn neither_another_cluster_nor_a_file_that_is_not_understood_is_written_over() {
 }
 
 #[test]
+fn a_cluster_behind_a_tunnel_is_not_taken_for_a_rig() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("config");
+    add(&file, &demo("https://127.0.0.1:6443", "one"), None).expect("merged");
+    assert!(add(&file, &demo("https://127.0.0.1:9", "two"), None).is_err());
+}
+
+#[test]
 fn writers_at_once_lose_nothing() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = &folder.path().join("config");
@@ -125,7 +133,7 @@ fn a_rig_keeps_its_entry_true_and_takes_only_its_own_away() {
         Ok(())
     };
     edit(&ours, choose).expect("chosen");
-    let expected = Context { namespace: Some("shop".to_owned()), ..boot(2) };
+    let expected = Context { namespace: Some("shop".to_owned()), ..as_rig(&boot(2)) };
     renew(&rig).expect("renewed");
     assert_eq!(super::super::read(std::slice::from_ref(&ours), None).expect("read"), expected);
     assert_eq!(forget(&rig).expect("forgotten"), std::slice::from_ref(&ours));

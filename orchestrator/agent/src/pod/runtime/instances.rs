@@ -1,7 +1,6 @@
 //! Instances of a pod's containers: starting, probing and stopping them, and what is left of them.
 
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use podium_types::k8s::api::core::v1::Container;
 
 use super::PodRuntime;
 use crate::container::{self, ContainerInputs, InstancePaths};
-use crate::logs::links;
+use crate::logs::{attempts, links};
 use crate::pod::spec;
 use crate::probes::{self, Target};
 use crate::sandbox::{self, describe};
@@ -235,16 +234,17 @@ impl PodRuntime {
         sandbox::exit_of(record, message)
     }
 
-    /// Frees what an ended instance holds. Its log stays, and the one before; older ones go.
+    /// Frees what an ended instance holds. Its log stays, and the one before; of older ones a few.
     pub(super) async fn remove_instance(self: &Arc<Self>, instance: &Instance) {
         self.discard(&instance.id()).await;
         let (runtime, instance) = (Arc::clone(self), instance.clone());
         let removed = self
             .blocking(move || {
                 let paths = InstancePaths::of(&runtime.host.config, &runtime.name.uid, &instance);
-                remove_old_logs(
+                attempts::thin_out(
                     &runtime.log_dir().join(&instance.container),
                     instance.attempt.saturating_sub(1),
+                    std::time::SystemTime::now(),
                 );
                 removal::remove(&paths.root, &[]).map_err(|error| error.to_string())
             })
@@ -304,18 +304,4 @@ fn make_instance_folders(paths: &InstancePaths) -> std::io::Result<()> {
     // Any user of the container may leave last words.
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o666);
     fs::set_permissions(paths.termination_message(), open)
-}
-
-/// Removes the logs of attempts before this one.
-fn remove_old_logs(folder: &Path, keep_from: u32) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let attempt = name
-            .to_str()
-            .and_then(|name| name.split('.').next())
-            .and_then(|text| text.parse::<u32>().ok());
-        if attempt.is_some_and(|attempt| attempt < keep_from) {
-            let _left = fs::remove_file(entry.path());
-        }
-    }
 }
