@@ -9,7 +9,7 @@ use super::Vm;
 pub(super) const STRANGE: &str = "rtl8139";
 /// What QEMU is to call that card, and the slot for it.
 pub(super) const CARD: &str = "strange-card";
-pub(super) const SLOT: &str = "slot";
+pub(super) const SLOT: &str = "spare-slot";
 
 impl Vm {
     /// Lets its own disk do so many reads and writes a second, until it is switched off; `None`: as many as it can.
