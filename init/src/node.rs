@@ -166,6 +166,8 @@ fn spawn(role: &Role) -> io::Result<u32> {
         .env("HOME", "/var/lib/podium")
         .env("TMPDIR", "/var/tmp")
         .env("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt")
+        // Left to itself, glibc takes the largest answer so far for the size of those to come, and keeps that room in each thread's heap.
+        .env("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072")
         .stdin(Stdio::null());
     match role {
         Role::Maintenance => {
