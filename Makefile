@@ -94,7 +94,7 @@ image: programs
 
 # From exactly what is locked, for virtual machines and for metal. URL: where the folder will be on the web. See docs/releases.md.
 release:
-	@[ -n "$$PODIUM_RELEASE_KEY$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
+	@[ -n "$${PODIUM_RELEASE_KEY}$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
 	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
 	@$(MAKE) --no-print-directory programs
 	$(call install,$(RELEASE_PACKAGES))
