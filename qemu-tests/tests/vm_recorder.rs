@@ -12,9 +12,10 @@ const SURVIVOR: u16 = 0;
 const VICTIM: u16 = 1;
 const PANIC: &str = "panic: sysrq triggered crash";
 
-const SCENARIOS: [Scenario; 3] = [
+const SCENARIOS: [Scenario; 4] = [
     ("a machine without UEFI refuses another version", another_version_is_refused),
     ("a machine that panicked says so, and has the kernel's last words", a_panic_is_told),
+    ("a worker whose node is killed keeps its pods", a_worker_keeps_its_pods),
     ("of a machine that is dead for good the other has its last words", last_words_are_kept),
 ];
 
@@ -46,7 +47,7 @@ fn another_version_is_refused(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn a_panic_is_told(rig: &mut Rig) -> anyhow::Result<()> {
     // It stays where it is, whatever is said of its machine.
-    let place = "spec:\n  nodeName: n2\n  tolerations: [{operator: Exists}]";
+    let place = "spec:\n  nodeName: n2\n  hostPID: true\n  tolerations: [{operator: Exists}]";
     let pod = CLIENT
         .replace("spec:", place)
         .replace("name: shell,", "name: shell, securityContext: {privileged: true},");
@@ -66,11 +67,23 @@ fn a_panic_is_told(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn last_words_are_kept(rig: &mut Rig) -> anyhow::Result<()> {
+/// A new node knows nothing until a voter has spoken, and must not take that for a cluster without pods.
+fn a_worker_keeps_its_pods(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_ready(&[SURVIVOR, VICTIM])?;
-    rig.until("the pod to run again", |rig| {
-        rig.exec(&["sh", "-c", "echo farewell > /dev/kmsg"]).map(Some)
-    })?;
+    let processes = |rig: &mut Rig| -> anyhow::Result<_> {
+        Ok((rig.exec(&["pidof", "node"])?, rig.exec(&["pidof", "sleep"])?))
+    };
+    let (node, pod) = rig.until("the pod to run again", |rig| processes(rig).map(Some))?;
+    // The stream dies with the node.
+    let _ = rig.exec(&["kill", "-9", node.trim()]);
+    let (_, after) =
+        rig.until("another node", |rig| Ok(Some(processes(rig)?).filter(|it| it.0 != node)))?;
+    ensure!(after == pod, "the pod's process was {pod}, and is {after}");
+    Ok(())
+}
+
+fn last_words_are_kept(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.exec(&["sh", "-c", "echo farewell > /dev/kmsg"])?;
     // The machine has to say that the pod is gone, which it does after that.
     rig.kubectl.run(&["delete", "pod", "client", POD_LIMIT])?;
     rig.cluster.inject(&Fault::PowerOff(VICTIM))?;

@@ -47,7 +47,7 @@ impl Follower {
     pub(crate) async fn next(&mut self) -> News {
         loop {
             let Some(watch) = &mut self.watch else {
-                let view = self.store.local();
+                let view = first_known(&*self.store).await;
                 match self.store.watch(&self.prefix, view.revision()) {
                     Ok(watch) => {
                         self.watch = Some(watch);
@@ -78,6 +78,24 @@ impl Follower {
                     tokio::time::sleep(PAUSE).await;
                 }
             }
+        }
+    }
+}
+
+/// The state, as soon as there is one. A worker's mirror is empty until a voter has spoken, and that is not a cluster without pods
+/// and Services: who believed it would end what runs.
+pub(crate) async fn first_known(store: &dyn StoreHandle) -> View {
+    loop {
+        let view = store.local();
+        if view.revision() > Revision(0) {
+            return view;
+        }
+        let told = match store.watch("", view.revision()) {
+            Ok(mut watch) => watch.next().await.is_ok(),
+            Err(_) => false,
+        };
+        if !told {
+            tokio::time::sleep(PAUSE).await;
         }
     }
 }
@@ -120,5 +138,24 @@ pub(crate) fn objects<T: DeserializeOwned>(news: &News) -> Vec<(Id, Option<T>)> 
                 .filter_map(|it| decode(&it.key, value(it).as_ref().map(|record| &*record.value)))
                 .collect()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{HistoryLimits, MemberId, Mirror};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_mirror_that_nobody_has_spoken_to_is_no_empty_cluster() {
+        let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+        let mut follower = Follower::new(Arc::new(mirror.clone()), "/pods/".to_owned());
+        let mut first = std::pin::pin!(follower.next());
+        assert!(first.as_mut().now_or_never().is_none());
+        let (key, value, at) = ("/pods/a".into(), "{}".into(), Revision(3));
+        let pod = Record { key, value, create_revision: at, mod_revision: at, version: 1 };
+        assert!(mirror.reset(Revision(7), vec![pod]));
+        assert!(matches!(first.await, News::All(records) if records.len() == 1));
     }
 }
