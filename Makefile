@@ -173,6 +173,7 @@ simulator: build-deps
 sim-all: simulator
 	$(RELEASE)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
 	$(RELEASE)/podium-sim run --load tenants --nodes 3 --seeds 2
+	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
 
 # Each of them is run for each of the guarantees.
 loss-all: simulator
@@ -198,10 +199,10 @@ long: simulator image test-deps
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.
 bench: image test-deps
-	$(call install,dnsperf crun)
+	$(call install,nginx-light wrk dnsperf crun)
 	cargo build --release --locked -p podium-sim
-	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-dns \
-	--example serve --example serve_names --example bench --example bare_init --example commit_rate --example start_times
+	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
+	--example serve --example serve_names --example serve_routes --example bench --example bare_init --example commit_rate --example start_times
 	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 

@@ -11,6 +11,7 @@ use clap::Subcommand;
 use crate::connect::Where;
 use voters::Word;
 
+mod drops;
 pub(crate) mod form;
 mod kubeconfig;
 pub(crate) mod load;
@@ -19,6 +20,7 @@ pub(crate) mod machine;
 pub(crate) mod new;
 pub(crate) mod objects;
 mod page;
+mod path;
 mod recover;
 mod status;
 mod support;
@@ -34,6 +36,10 @@ pub(crate) enum Command {
     Status(status::Options),
     /// Say what is wrong, why, and what to do; with everything, or with one object.
     Why(why::Options),
+    /// Follow a pod's connections to a Service, and say where they end.
+    Path(path::Options),
+    /// Show which packets the machines have dropped lately, and why.
+    Drops(drops::Options),
     /// Watch what is wrong, and what nodes and pods use.
     Top(top::Options),
     /// Print a link that signs you in to the cluster's web page, to look.
@@ -72,6 +78,8 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Status(options) => status::run(dir, &options),
         Command::Why(options) => why::run(dir, &options),
+        Command::Drops(options) => drops::run(dir, &options),
+        Command::Path(options) => path::run(dir, &options),
         Command::Top(options) => top::run(dir, &options),
         Command::Page(options) => page::run(dir, &options),
         Command::Logs(options) => logs::run(dir, &options),

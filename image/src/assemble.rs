@@ -110,7 +110,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         boot_manager,
         os_release: &os_release,
         podium_release: &podium_release(version, uname, built),
-        more: &own_files(variant, boot_manager, &enrolment)?,
+        more: &own_files(options, boot_manager, &enrolment)?,
     });
     let initramfs = initramfs::pack(&tree, Effort::Great).context("compressing the initramfs")?;
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
@@ -151,12 +151,13 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     Ok(artifacts)
 }
 
-/// What the root file system has that depends on the variant, by path.
+/// What else the root file system has, by path: templates, and what depends on the variant.
 fn own_files(
-    variant: &Variant,
+    options: &BuildOptions,
     boot_manager: &[u8],
     enrolment: &disk::EspFiles<'_>,
 ) -> Result<BTreeMap<String, Vec<u8>>> {
+    let variant = &options.variant;
     let firmware = variant.firmware_files()?.into_iter();
     let mut files: BTreeMap<_, _> =
         firmware.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)).collect();
@@ -164,6 +165,10 @@ fn own_files(
     loader.extend(enrolment.clone());
     let esp = disk::esp(&loader, &[1; 32], variant.hardware.esp_bytes())?;
     files.insert("lib/podium/esp.template".to_owned(), template::pack(&esp));
+    for volume in podium_init::ext4::VOLUMES {
+        let template = template::make_volume(&options.out, volume)?;
+        files.insert(format!("lib/podium/{}", volume.name), template);
+    }
     if let Some(signer) = &variant.signer {
         files.insert(sealing::SIGNER.trim_start_matches('/').to_owned(), signer.modulus()?);
     }

@@ -6,6 +6,7 @@
 //! | `/lib/modules/NAME.ko`, `/lib/modules/index` | kernel modules (see [`crate::modules`]) |
 //! | `/lib/podium/state.template` | the empty STATE file system (see [`crate::template`]) |
 //! | `/lib/modules/NAME.ko.xz`, `/lib/firmware/` | on metal: drivers that most machines never load, and what their cards ask for |
+//! | `/lib/podium/{small,medium,large}.template` | the empty file systems of volumes |
 //! | `/lib/podium/esp.template` | the EFI system partition without an image, for the installer |
 //! | `/lib/podium/signer` | if the image is signed: the public key |
 //! | `/lib/podium/loader.efi` | the boot manager, for machines that have an older one |

@@ -3,7 +3,7 @@
 //! Debian's package has no modules.dep, so dependencies come from the modules' own `.modinfo`. The modules are carried
 //! decompressed: the initramfs is compressed as a whole, and the kernel's xz decoder is slow where it matters most,
 //! under emulation. `init` deletes a module's file once it is loaded, so the size costs nothing for long. On metal most drivers
-//! are never loaded, and stay in memory for what may be plugged in: those stay compressed.
+//! are never loaded, and stay in memory for what may be plugged in: those stay compressed, as do those of volumes everywhere.
 //!
 //! The index is a text file, one fact per line:
 //!
@@ -162,18 +162,19 @@ pub fn select(
         infos.insert(name.clone(), info);
         files.insert(name, file);
     }
-    if !is_metal {
-        return Ok(Modules { index: index(&infos, wanted, BUSES)?, files, ..Modules::default() });
+    if is_metal {
+        metal::check_cards(&infos)?;
     }
-    metal::check_cards(&infos)?;
+    let is_rare = |when| when == When::Asked || (is_metal && when == When::Hardware);
     let mut always = Vec::new();
-    for wanted in wanted.iter().filter(|wanted| wanted.when != When::Hardware) {
+    for wanted in wanted.iter().filter(|wanted| !is_rare(wanted.when)) {
         closure(&infos, &canonical(wanted.name), &mut Vec::new(), &mut always)?;
     }
     let rare = files.extract_if(.., |name, _| !always.contains(name));
     let packed = rare.filter_map(|(name, _)| Some((name.clone(), by_name.get(&name)?.to_vec())));
     let packed = packed.collect();
-    Ok(Modules { files, packed, index: index(&infos, wanted, &[BUSES, metal::BUSES].concat())? })
+    let buses = [BUSES, if is_metal { metal::BUSES } else { &[] }].concat();
+    Ok(Modules { files, packed, index: index(&infos, wanted, &buses)? })
 }
 
 /// Writes the index, with the aliases of these buses.

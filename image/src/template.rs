@@ -1,15 +1,19 @@
-//! The empty ext4 file system that `init` writes to a fresh STATE partition and then grows.
+//! The empty ext4 file systems that are written to a fresh STATE partition or to a volume's file, and then grown.
 //!
-//! There is no mkfs in the image, so the file system is made here, by mke2fs in a sparse file, with everything random
-//! or dated pinned down: UUID, hash seed and time. `init` gives it a UUID of its own.
+//! There is no mkfs in the image, so they are made here, by mke2fs in a sparse file, with everything random
+//! or dated pinned down: UUID, hash seed and time. Each gets a UUID of its own where it is used.
 //!
 //! Format: the magic, the file system's size in blocks (u32), the number of blocks that follow (u32), then each
 //! non-zero block of 4096 bytes after its number (u32); all little endian.
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use podium_init::ext4::{VOLUME_UUID, VolumeTemplate};
+use rustix::fs::{SeekFrom, seek};
 
 /// The first bytes of a template.
 pub const MAGIC: &[u8; 8] = b"PODEXT4\x01";
@@ -55,23 +59,62 @@ pub enum TemplateError {
     },
 }
 
-/// Makes the template, with a scratch file in `folder`.
+/// Makes the template of STATE, with a scratch file in `folder`.
 ///
 /// # Errors
 /// [`TemplateError`].
 pub fn make(folder: &Path) -> Result<Vec<u8>, TemplateError> {
-    let path = folder.join(format!("state-template-{}.ext4", std::process::id()));
-    let failed = |source| TemplateError::Scratch { path: path.clone(), source };
-    let bytes = {
-        let file = fs::File::create(&path).map_err(failed)?;
-        file.set_len(u64::from(SIZE_MIB) << 20).map_err(failed)?;
-        mke2fs(&path).and_then(|()| fs::read(&path).map_err(failed))
-    };
-    fs::remove_file(&path).map_err(failed)?;
-    Ok(pack(&bytes?))
+    // The reserve is of the template's 512 MiB; of what is added by growing, the kernel reserves whole percents, rounded down.
+    format(folder, SIZE_MIB, &["-L", "PODIUM-STATE", "-m", "2", "-U", UUID])
 }
 
-fn mke2fs(path: &Path) -> Result<(), TemplateError> {
+/// Makes a template of volumes, with a scratch file in `folder`.
+///
+/// # Errors
+/// [`TemplateError`].
+pub fn make_volume(folder: &Path, template: VolumeTemplate) -> Result<Vec<u8>, TemplateError> {
+    let uuid = uuid::Uuid::from_bytes(VOLUME_UUID).to_string();
+    let journal = format!("size={}", template.journal_mib);
+    // What is added by growing has as many inodes in each group of 128 MiB as the first one, so a small one needs those of a whole group.
+    let inodes = (template.size_mib.div_ceil(128) * 8192).to_string();
+    // With meta_bg no blocks are set aside for growing, and no limit to it.
+    let features = "meta_bg,^resize_inode";
+    let arguments = ["-m", "0", "-U", &uuid, "-J", &journal, "-N", &inodes, "-O", features];
+    format(folder, template.size_mib, &arguments)
+}
+
+fn format(folder: &Path, size_mib: u32, arguments: &[&str]) -> Result<Vec<u8>, TemplateError> {
+    let path = folder.join(format!("template-{size_mib}-{}.ext4", std::process::id()));
+    let failed = |source| TemplateError::Scratch { path: path.clone(), source };
+    let size_bytes = u64::from(size_mib) << 20;
+    fs::File::create(&path).and_then(|file| file.set_len(size_bytes)).map_err(failed)?;
+    let blocks = mke2fs(&path, arguments).and_then(|()| written_blocks(&path).map_err(failed));
+    fs::remove_file(&path).map_err(failed)?;
+    let blocks = blocks?;
+    let blocks = blocks.iter().map(|(at, block)| (*at, block.as_slice()));
+    Ok(pack_blocks(size_bytes as usize / BLOCK_BYTES, blocks))
+}
+
+/// By their numbers. The holes between them are gigabytes, and are not read.
+fn written_blocks(path: &Path) -> io::Result<Vec<(usize, [u8; BLOCK_BYTES])>> {
+    let file = fs::File::open(path)?;
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random)?;
+    let (mut blocks, mut next) = (Vec::new(), 0);
+    loop {
+        let number = match seek(&file, SeekFrom::Data((next * BLOCK_BYTES) as u64)) {
+            Err(rustix::io::Errno::NXIO) => return Ok(blocks),
+            at => at? as usize / BLOCK_BYTES,
+        };
+        let mut block = [0; BLOCK_BYTES];
+        file.read_exact_at(&mut block, (number * BLOCK_BYTES) as u64)?;
+        if block != [0; BLOCK_BYTES] {
+            blocks.push((number, block));
+        }
+        next = number + 1;
+    }
+}
+
+fn mke2fs(path: &Path, arguments: &[&str]) -> Result<(), TemplateError> {
     let config = path.with_extension("conf");
     fs::write(&config, CONFIG)
         .map_err(|source| TemplateError::Scratch { path: config.clone(), source })?;
@@ -79,23 +122,8 @@ fn mke2fs(path: &Path) -> Result<(), TemplateError> {
         "hash_seed={HASH_SEED},lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0"
     );
     let output = Command::new("mke2fs")
-        .args([
-            "-q",
-            "-F",
-            "-t",
-            "ext4",
-            "-b",
-            "4096",
-            "-L",
-            "PODIUM-STATE",
-            // Of the template's 512 MiB; of what is added by growing, the kernel reserves whole percents, rounded down.
-            "-m",
-            "2",
-            "-U",
-            UUID,
-            "-E",
-            &options,
-        ])
+        .args(["-q", "-F", "-t", "ext4", "-b", "4096", "-E", &options])
+        .args(arguments)
         .arg(path)
         .env("E2FSPROGS_FAKE_TIME", "1")
         .env("MKE2FS_CONFIG", &config)
@@ -113,12 +141,15 @@ fn mke2fs(path: &Path) -> Result<(), TemplateError> {
 
 /// Keeps only the blocks that hold something.
 pub(crate) fn pack(image: &[u8]) -> Vec<u8> {
+    pack_blocks(image.len() / BLOCK_BYTES, image.chunks_exact(BLOCK_BYTES).enumerate())
+}
+
+fn pack_blocks<'a>(size: usize, blocks: impl Iterator<Item = (usize, &'a [u8])>) -> Vec<u8> {
     let zero = [0u8; BLOCK_BYTES];
     let number = |value: usize| u32::try_from(value).unwrap_or(u32::MAX).to_le_bytes();
-    let used: Vec<(usize, &[u8])> =
-        image.chunks_exact(BLOCK_BYTES).enumerate().filter(|(_, block)| **block != zero).collect();
+    let used: Vec<(usize, &[u8])> = blocks.filter(|(_, block)| **block != zero).collect();
     let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&number(image.len() / BLOCK_BYTES));
+    out.extend_from_slice(&number(size));
     out.extend_from_slice(&number(used.len()));
     for (at, block) in used {
         out.extend_from_slice(&number(at));
@@ -138,5 +169,16 @@ mod tests {
         let second = make(folder.path()).expect("mke2fs is installed");
         assert_eq!(first, second);
         assert!(first.len() < 1 << 20, "{} bytes", first.len());
+    }
+
+    #[test]
+    fn templates_of_volumes_are_reproducible_and_small() {
+        let folder = tempfile::tempdir().expect("a folder");
+        for template in podium_init::ext4::VOLUMES {
+            let make = || make_volume(folder.path(), template).expect("mke2fs is installed");
+            let first = make();
+            assert_eq!(first, make());
+            assert!(first.len() < 128 << 10, "{}: {} bytes", template.name, first.len());
+        }
     }
 }

@@ -34,7 +34,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
-pub const LEVEL: u32 = 3;
+pub const LEVEL: u32 = 4;
 /// An Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
 /// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
@@ -92,6 +92,10 @@ pub struct Cluster {
     pub pod_security: Option<PodSecurity>,
     /// Who issues the tokens of ServiceAccounts, as others know it: a URL; the usual one if nothing is said.
     pub issuer: Option<String>,
+    /// Further names and addresses by which clients reach the API, for its certificate.
+    pub api_names: Vec<String>,
+    /// Whether a cloud's controller-manager completes the Nodes.
+    pub external_cloud: bool,
 }
 
 /// Levels of Kubernetes' Pod Security Standards.

@@ -3,6 +3,7 @@
 //! - [`config`]: the machine config, one YAML document, decoded strictly.
 //! - [`protocol`]: the control socket by which `node` asks PID 1 for status, config, reboot and power-off.
 //! - [`authority`]: how somebody who holds a cluster's token learns the cluster's authority.
+//! - [`ext4`]: file systems from templates, for STATE and for volumes.
 //! - [`hardware`]: the machine's network cards, disks and processor, as the kernel shows them.
 //! - [`maintenance`]: what is said to a machine that has no config, or cannot open its disk.
 //! - [`sealing`]: what the keys of an encrypted STATE are made of.
@@ -15,6 +16,7 @@
 
 pub mod authority;
 pub mod config;
+pub mod ext4;
 pub mod hardware;
 pub mod log_filter;
 pub mod maintenance;

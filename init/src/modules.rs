@@ -28,6 +28,14 @@ impl Modules {
         Self { loader: ModuleLoader::open(folder), child: None, failed: None }
     }
 
+    /// Loads one that a program asks for.
+    pub(crate) fn load(&mut self, name: &str) -> Result<(), String> {
+        if !self.loader.has(name) {
+            return Err(format!("the image has no module {name}"));
+        }
+        self.loader.load(name).map_err(|error| chain(&error))
+    }
+
     /// Starts the child, and has it load a list.
     pub(crate) fn start_child(&mut self, list: ModuleList) -> io::Result<()> {
         let mut child = ModulesChild::spawn()?;

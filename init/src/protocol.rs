@@ -86,6 +86,8 @@ pub enum Request {
     },
     /// Stop the pods, wipe the disk, and reboot.
     Reset(Wipe),
+    /// Load this module of the image, behind those that it needs. Answered by [`Reply::Accepted`] when the kernel has it.
+    LoadModule(String),
 }
 
 /// What a machine forgets.
@@ -359,13 +361,22 @@ pub struct NetworkStatus {
 }
 
 impl NetworkStatus {
-    /// The first address that is not link-local: where the machine is to be reached.
+    /// The first of [`NetworkStatus::addresses`]: where the machine is to be reached.
     pub fn address(&self) -> Option<IpAddr> {
-        let addresses = self.links.iter().flat_map(|link| &link.addresses).map(|cidr| cidr.address);
-        addresses.into_iter().find(|address| match address {
-            IpAddr::V4(address) => !address.is_link_local(),
-            IpAddr::V6(address) => !address.is_unicast_link_local(),
-        })
+        self.addresses().first().copied()
+    }
+
+    /// The addresses that mean something beyond one cable (RFC 3927, RFC 4291): those of IPv4 first, and else in the links' order.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let all = self.links.iter().flat_map(|link| &link.addresses).map(|cidr| cidr.address);
+        let is_local = |address: &IpAddr| match address {
+            IpAddr::V4(address) => address.is_link_local(),
+            IpAddr::V6(address) => address.is_unicast_link_local(),
+        };
+        let (mut first, then): (Vec<_>, Vec<_>) =
+            all.filter(|it| !is_local(it) && !it.is_loopback()).partition(IpAddr::is_ipv4);
+        first.extend(then);
+        first
     }
 }
 

@@ -7,7 +7,8 @@
 //! In Draining the node stops its pods with their grace; Terminating asks all other processes to end; Killing does not
 //! ask. Then the flight recorder is told why, file systems are unmounted, buffers written, and the machine reboots or powers off.
 
-use std::fs;
+mod file_systems;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use podium_init::protocol::ShutdownKind;
 use podium_init::recorder::{FOLDER, note_end, this_boot};
-use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 use rustix::system::{RebootCommand, reboot};
 
 use crate::console::{say, warn};
@@ -133,8 +133,7 @@ pub(crate) fn signal_all(signal: Signal) {
 /// Notes why, unmounts what can be, writes buffers, and ends the machine. Does not return unless the kernel refuses.
 pub(crate) fn finish(shutdown: &Shutdown) {
     note(&shutdown.end());
-    unmount_all();
-    rustix::fs::sync();
+    file_systems::close();
     for device in &shutdown.wipes {
         match table::blank(device) {
             Ok(()) => say(&format!("{} is blank", device.display())),
@@ -153,19 +152,6 @@ pub(crate) fn finish(shutdown: &Shutdown) {
     };
     if let Err(error) = reboot(command) {
         warn(&format!("the kernel does not end the machine: {error}"));
-    }
-}
-
-/// The last mounted first. What is still in use becomes read-only, which writes it out as well.
-fn unmount_all() {
-    let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let targets: Vec<&str> = table.lines().filter_map(|line| line.split(' ').nth(4)).collect();
-    for target in targets.into_iter().rev().filter(|target| target.starts_with("/var")) {
-        let target = target.replace("\\040", " ");
-        if unmount(&target, UnmountFlags::empty()).is_err() && target == "/var" {
-            let _ = mount_remount(&target, MountFlags::RDONLY, c"");
-            let _ = unmount(&target, UnmountFlags::DETACH);
-        }
     }
 }
 

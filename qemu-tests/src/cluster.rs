@@ -18,6 +18,7 @@ use crate::layout::Layout;
 use crate::links::{Links, machine_name};
 use crate::registry::{self, Registry};
 use crate::vm::{Vm, VmOptions};
+use crate::wiring::Wiring;
 
 pub mod api;
 pub mod forward;
@@ -78,6 +79,8 @@ pub struct ClusterOptions {
     pub adjust_one: fn(u16, &mut document::Document),
     /// What the cluster runs as soon as it has formed.
     pub application: Application,
+    /// On which subnets the machines are, and whether those have IPv6.
+    pub wiring: Wiring,
 }
 
 /// What a cluster runs without being asked.
@@ -124,11 +127,13 @@ impl ClusterOptions {
             seed: None,
             adjust_one: |_, _| {},
             application: Application::default(),
+            wiring: Wiring::default(),
         }
     }
 
     fn expected(&self) -> u32 {
-        self.expect.unwrap_or_else(|| u32::from(self.machines.min(VOTERS)))
+        let open = (0..self.machines).filter(|it| !self.wiring.hides(*it));
+        self.expect.unwrap_or_else(|| open.take(VOTERS.into()).map(|_| 1).sum())
     }
 }
 
@@ -155,6 +160,7 @@ pub struct Cluster {
     /// Leads to whichever machine answers.
     api_front: SocketAddr,
     switch: Switch,
+    wiring: Wiring,
     links: Links,
     seed: u64,
     time_offset_milliseconds: Option<i64>,
@@ -175,6 +181,7 @@ impl Cluster {
             "a rig has 1 to {MACHINES_MAX} machines, not {}",
             options.machines
         );
+        options.wiring.check(options.machines)?;
         let image = OsImage::open(&options.image)?;
         let credentials = Credentials::open_or_create(&options.layout.cluster())?;
         let accelerator = match options.accelerator {
@@ -201,7 +208,8 @@ impl Cluster {
         let vms = make_machines(options, &image, accelerator, configs, sockets.path())?;
         let seed = options.seed.map_or_else(random_seed, Ok)?;
         let switch = start_switch(options, &vms, registry.as_ref(), seed)?;
-        let addresses: Vec<_> = (0..options.machines).map(machine_address).collect();
+        let addresses: Vec<_> =
+            (0..options.machines).map(|it| options.wiring.address(it)).collect();
         let apis: Vec<_> = addresses.iter().map(|it| SocketAddrV4::new(*it, API_PORT)).collect();
         let api_addresses =
             apis.iter().map(|api| switch.forward(0, *api)).collect::<Result<Vec<_>, _>>()?;
@@ -216,6 +224,7 @@ impl Cluster {
             api_addresses,
             api_front,
             switch,
+            wiring: options.wiring.clone(),
             links: Links::new(options.machines),
             seed,
             time_offset_milliseconds: Some(0),
@@ -274,6 +283,12 @@ impl Cluster {
         self.seed
     }
 
+    /// On which subnets the machines are.
+    #[must_use]
+    pub fn wiring(&self) -> &Wiring {
+        &self.wiring
+    }
+
     /// What is wrong with the links.
     #[must_use]
     pub fn links(&self) -> &Links {
@@ -310,13 +325,27 @@ impl Cluster {
     /// The switch has stopped.
     pub fn readdress(&mut self) -> anyhow::Result<()> {
         let other = |(address, index): (&Ipv4Addr, u16)| {
-            let first = machine_address(index);
+            let first = self.wiring.address(index);
             let [a, b, c, last] = first.octets();
             let second = Ipv4Addr::new(a, b, c, last.saturating_add(ADDRESS_STEP));
             if *address == first { second } else { first }
         };
         let addresses = self.addresses.iter().zip(0..).map(other).collect();
         self.set_addresses(addresses)
+    }
+
+    /// Gives one machine another address, of which it learns when it next renews its lease, and says which.
+    ///
+    /// # Errors
+    /// The switch has stopped.
+    pub fn readdress_under_way(&mut self, index: u16) -> anyhow::Result<Ipv4Addr> {
+        let mut addresses = self.addresses.clone();
+        let address = &mut addresses[usize::from(index)];
+        *address = Ipv4Addr::from_bits(address.to_bits() + u32::from(ADDRESS_STEP));
+        // The server renews the leases before its last change; after two it knows the old one no more.
+        self.set_addresses(addresses.clone())?;
+        self.set_addresses(addresses)?;
+        Ok(self.address(index))
     }
 
     /// Gives the machines these addresses, in their order, from their next boot on.
@@ -428,6 +457,7 @@ fn write_machine_configs(
     config.registries = registry.map(Registry::mirrors).unwrap_or_default();
     config.timings = Some(document::Timings { factor: Some(accelerator.timings_factor()) });
     config.cluster.manifests = options.application.text()?;
+    config.cluster.peers.extend(options.wiring.peers(options.machines));
     (options.adjust)(&mut config);
     let shared = config.to_yaml()?;
     if config.cluster.manifests.is_some() {
@@ -438,6 +468,7 @@ fn write_machine_configs(
     std::fs::write(&path, &shared).with_context(|| path.display().to_string())?;
     let own = |index| {
         let mut config = config.clone();
+        options.wiring.adjust(index, &mut config);
         (options.adjust_one)(index, &mut config);
         let yaml = config.to_yaml()?;
         if yaml == shared {
@@ -491,12 +522,13 @@ fn start_switch(
     registry: Option<&Registry>,
     seed: u64,
 ) -> anyhow::Result<Switch> {
-    let ports = vms.iter().zip(0..).map(|(vm, index)| vm.port(machine_address(index))).collect();
+    let ports = vms.iter().zip(0..).map(|(vm, it)| vm.port(options.wiring.address(it))).collect();
     let to_registry =
         registry.map(|it| OutsidePort { port: registry::GATEWAY_PORT, target: it.address() });
     let config = SwitchConfig {
         gateway: GATEWAY,
         ports,
+        routing: options.wiring.routing(),
         outside: options.outside.iter().copied().chain(to_registry).collect(),
         names: vec![
             ("registry.podium.test".to_owned(), GATEWAY),

@@ -20,7 +20,7 @@ use crate::tools::Tool;
 pub use commands::{Command, HELM, KUBECTL};
 pub use language::{Language, STEPS};
 pub use listening::Listening;
-pub use operators::{kettles, operators};
+pub use operators::{kettles, operators, wheels};
 
 /// Where the files are that commands name.
 #[must_use]

@@ -30,11 +30,13 @@ pub mod registry;
 pub mod scenario;
 pub mod snapshot;
 pub mod state;
+pub mod story;
 pub mod terminal;
 pub mod tools;
 pub mod versions;
 pub mod vm;
 pub mod volatile;
+pub mod wiring;
 pub mod write_log;
 
 pub use cluster::{Cluster, ClusterOptions};

@@ -20,10 +20,12 @@ mod administrator;
 mod frozen;
 mod harm;
 mod machines;
+mod visitor;
 mod voters;
 
 pub use administrator::{podium, refused};
 pub use frozen::frozen;
+pub use visitor::{SHOP, Visitor};
 
 /// How long a machine may take to become Ready on a busy host.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(300);
@@ -186,6 +188,28 @@ impl Rig {
             scenario(self).with_context(|| format!("{name}\n{}", self.cluster.consoles()))?;
             println!("{name}: {:.1}s", started.elapsed().as_secs_f64());
         }
+        Ok(())
+    }
+
+    /// Runs the scenarios of several subjects, or those whose names have one of the comma-separated texts of `PODIUM_SCENARIOS`. They do
+    /// not rest on each other, so one that fails keeps no other from being tried.
+    ///
+    /// # Errors
+    ///
+    /// Those that failed; why is printed, with the machines' consoles.
+    pub fn run_chosen(&mut self, subjects: &[&[Scenario]]) -> anyhow::Result<()> {
+        let wanted = std::env::var("PODIUM_SCENARIOS").unwrap_or_default();
+        let is_chosen = |name: &str| wanted.split(',').any(|text| name.contains(text));
+        let chosen: Vec<_> = subjects.concat().into_iter().filter(|it| is_chosen(it.0)).collect();
+        anyhow::ensure!(!chosen.is_empty(), "no scenario is called {wanted:?}");
+        let mut failed = Vec::new();
+        for scenario in chosen {
+            if let Err(error) = self.run(&[scenario]) {
+                println!("FAILED {error:#}");
+                failed.push(scenario.0);
+            }
+        }
+        anyhow::ensure!(failed.is_empty(), "these do not hold: {failed:?}");
         Ok(())
     }
 

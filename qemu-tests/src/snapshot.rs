@@ -30,6 +30,7 @@ use crate::layout::Layout;
 use crate::links::{LinkFault, machine_name};
 use crate::registry::Registry;
 use crate::vm::{UEFI_VARIABLES, Vm};
+use crate::wiring::Wiring;
 use crate::{Cluster, ClusterOptions};
 
 mod needs;
@@ -57,6 +58,8 @@ struct Record {
     hardware: Hardware,
     /// By the rig's clock.
     saved_at: Timestamp,
+    #[serde(default)]
+    wiring: Wiring,
     links: Vec<LinkFault>,
     machines: Vec<Machine>,
 }
@@ -260,6 +263,7 @@ impl Snapshot {
             firmware: hardware.firmware,
             outside: options.outside.clone(),
             api_port: options.api_port,
+            wiring: self.record.wiring.clone(),
             ..ClusterOptions::new(layout.clone(), options.image.clone())
         };
         Cluster::assemble(&options, base)
@@ -324,6 +328,7 @@ impl Record {
             needs,
             hardware,
             saved_at: Timestamp::now().checked_add(offset)?,
+            wiring: cluster.wiring().clone(),
             links: cluster.links().faults(),
             machines: (0..cluster.machine_count()).map(machine).collect(),
         })

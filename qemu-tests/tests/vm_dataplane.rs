@@ -36,7 +36,7 @@ $b sed -n -E 's/^load (data|late) //p' index | while read wanted; do
 done
 $b mkdir -p /bin
 $b ln -s $b /bin/ip
-PATH=/bin PODIUM_TEST_WIREGUARD=1 /scenario/tests --test-threads=1 --skip a_thousand_services 2>&1
+PATH=/bin PODIUM_TEST_WIREGUARD=1 /scenario/tests --test-threads=1 --skip scale:: 2>&1
 echo "the tests ended with $?"
 $b poweroff -f
 "#;

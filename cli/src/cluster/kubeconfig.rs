@@ -11,6 +11,8 @@ use crate::connect::{Api, PORT, Secrets};
 use crate::kubeconfig::{Context, merge};
 use crate::output;
 
+const ANNOUNCEMENTS: &str = "/apis/podium.dev/v1/announcements";
+
 /// Of which cluster, and where to.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -52,17 +54,26 @@ pub(super) fn portable(api: &Api) -> Context {
     let mut context = api.context().clone();
     // A cluster that cannot list its machines needs a kubeconfig all the more.
     let machines = api.items(MACHINES).unwrap_or_default();
-    context.set_servers(&with_voters(context.servers(), &machines));
+    let given = api.items(ANNOUNCEMENTS).unwrap_or_default();
+    context.set_servers(&with_voters(context.servers(), &machines, &given));
     context
 }
 
 /// Who reaches one machine by its own address reaches the others so. Behind a tunnel or a balancer, those addresses may be strangers'.
-fn with_voters(mut urls: Vec<String>, machines: &[Value]) -> Vec<String> {
-    let url = |machine: &Value| {
-        let ip: IpAddr = address(machine).parse().ok()?;
+///
+/// An address that a pool has for the API comes first, once a node announces it: kubectl knows no other.
+fn with_voters(mut urls: Vec<String>, machines: &[Value], given: &[Value]) -> Vec<String> {
+    let at = |ip: &str| {
+        let ip: IpAddr = ip.parse().ok()?;
         Some(format!("https://{}", SocketAddr::new(ip, PORT)))
     };
-    if machines.iter().filter_map(url).any(|own| urls.contains(&own)) {
+    let url = |machine: &Value| at(address(machine));
+    let serves =
+        |it: &&Value| it["spec"]["service"].is_null() && it["spec"]["nodes"][0].is_string();
+    let lasting = given.iter().filter(serves).find_map(|it| at(it["metadata"]["name"].as_str()?));
+    if machines.iter().filter_map(url).chain(lasting.clone()).any(|own| urls.contains(&own)) {
+        urls.retain(|url| Some(url) != lasting.as_ref());
+        urls.splice(..0, lasting);
         let voters = machines.iter().filter(|machine| votes(machine)).filter_map(url);
         let more: Vec<String> = voters.filter(|url| !urls.contains(url)).collect();
         urls.extend(more);
@@ -80,11 +91,15 @@ mod tests {
             let address = json!({"type": "InternalIP", "address": format!("10.0.0.{number}")});
             json!({"status": {"voter": votes, "addresses": [address]}})
         });
-        let urls = |url: &str| with_voters(vec![url.to_owned()], &machines);
+        let urls = |url: &str| with_voters(vec![url.to_owned()], &machines, &[]);
         assert_eq!(
             urls("https://10.0.0.2:6443"),
             ["https://10.0.0.2:6443", "https://10.0.0.1:6443"]
         );
         assert_eq!(urls("https://127.0.0.1:6443"), ["https://127.0.0.1:6443"]);
+        let given = [json!({"metadata": {"name": "10.0.0.200"}, "spec": {"nodes": ["n2"]}})];
+        let first = |url: &str| with_voters(vec![url.to_owned()], &machines, &given).remove(0);
+        assert_eq!(first("https://10.0.0.2:6443"), "https://10.0.0.200:6443");
+        assert_eq!(first("https://127.0.0.1:6443"), "https://127.0.0.1:6443");
     }
 }

@@ -17,16 +17,27 @@ const SYSTEM: &str = "kube-system";
 /// The worst first.
 const SEVERITIES: [&str; 4] = ["Critical", "Warning", "Waiting", "Fine"];
 /// What a name alone may be of.
-const GUESSES: [&str; 8] =
-    ["deployment", "statefulset", "daemonset", "cronjob", "job", "pod", "service", "node"];
+const GUESSES: [&str; 9] = [
+    "deployment",
+    "statefulset",
+    "daemonset",
+    "cronjob",
+    "job",
+    "pod",
+    "service",
+    "persistentvolumeclaim",
+    "node",
+];
 /// kubectl's short names.
-const SHORT: [(&str, &str); 10] = [
+const SHORT: [(&str, &str); 12] = [
     ("cj", "cronjob"),
+    ("claim", "persistentvolumeclaim"),
     ("deploy", "deployment"),
     ("ds", "daemonset"),
     ("no", "node"),
     ("ns", "namespace"),
     ("po", "pod"),
+    ("pvc", "persistentvolumeclaim"),
     ("rc", "replicationcontroller"),
     ("rs", "replicaset"),
     ("sts", "statefulset"),

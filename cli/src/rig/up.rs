@@ -14,6 +14,7 @@ use podium_qemu_tests::boot::Firmware;
 use podium_qemu_tests::cluster::Application;
 use podium_qemu_tests::cluster::forward::PortForward;
 use podium_qemu_tests::layout::Layout;
+use podium_qemu_tests::wiring::{Subnet, Wiring};
 use serde_json::json;
 
 use crate::cluster::load::Archives;
@@ -57,6 +58,15 @@ pub(crate) struct Options {
     /// How many machines form the cluster; the others join it. Three, or all if there are fewer, if left out.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub(crate) expect: Option<u32>,
+    /// Machines, such as n3,n4, that are on a subnet of their own behind a router; may be repeated.
+    #[arg(long = "subnet", value_name = "MACHINES")]
+    subnets: Vec<Subnet>,
+    /// The same behind a router that translates their addresses, so that nobody can call them.
+    #[arg(long, value_name = "MACHINES")]
+    nat: Vec<Subnet>,
+    /// The router advertises IPv6.
+    #[arg(long)]
+    ipv6: bool,
     /// What decides which frames bad links lose, double and hold back; random if left out.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
@@ -97,7 +107,10 @@ impl Options {
     /// The rig's options.
     pub(crate) fn cluster(&self, layout: Layout) -> ClusterOptions {
         let image = self.image.clone().unwrap_or_else(|| layout.default_image());
+        let hidden = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
+        let subnets = self.subnets.iter().cloned().chain(hidden).collect();
         ClusterOptions {
+            wiring: Wiring { subnets, ipv6: self.ipv6 },
             machines: self.nodes,
             memory_mebibytes: self.memory,
             processors: self.cpus,
@@ -142,6 +155,10 @@ impl Options {
         if self.uefi {
             words.push("--uefi".into());
         }
+        for (name, subnets) in [("--subnet", &self.subnets), ("--nat", &self.nat)] {
+            words.extend(subnets.iter().flat_map(|it| [name.into(), it.to_string().into()]));
+        }
+        words.extend(self.ipv6.then(|| "--ipv6".into()));
         words.extend(self.no_registry.then(|| "--no-registry".into()));
         if let Some(expect) = self.expect {
             words.extend(["--expect".into(), expect.to_string().into()]);

@@ -27,6 +27,8 @@ pub enum When {
     Medium,
     /// When STATE is encrypted.
     Encryption,
+    /// When the node or `machine.modules` names it. Until then it lies compressed in memory.
+    Asked,
 }
 
 impl When {
@@ -43,6 +45,7 @@ impl When {
             Self::Variables => "variables",
             Self::Medium => "medium",
             Self::Encryption => "encryption",
+            Self::Asked => "asked",
         }
     }
 }
@@ -130,12 +133,20 @@ pub const WANTED: &[Wanted] = &[
     wanted("nft_nat", When::Data, "requested by the expression nat"),
     wanted("nft_masq", When::Data, "requested by the expression masq"),
     wanted("nft_numgen", When::Data, "requested by the expression numgen: choosing an endpoint"),
-    wanted("nft_hash", When::Data, "requested by the expression hash: client affinity"),
     wanted(
         "nft_reject_ipv4",
         When::Data,
         "requested by the expression reject: Services without endpoints",
     ),
+    wanted("nft_reject_ipv6", When::Data, "the same in IPv6"),
+    wanted("sctp", When::Asked, "requested by sockets of pods that speak SCTP"),
+    // Volumes: of our own drivers, and of drivers in pods.
+    wanted("loop", When::Asked, "volumes of the class local"),
+    wanted("nfsv4", When::Asked, "requested by mount: NFS 4.0 to 4.2"),
+    wanted("nfsv3", When::Asked, "requested by mount: NFS 3"),
+    wanted("iscsi_tcp", When::Asked, "disks over iSCSI"),
+    wanted("rbd", When::Asked, "disks of Ceph"),
+    wanted("ceph", When::Asked, "requested by mount: CephFS"),
     // File systems and what they request.
     wanted("vfat", When::Esp, "requested by mount: the EFI system partition"),
     wanted("isofs", When::Medium, "requested by mount: the installation medium, and NoCloud"),

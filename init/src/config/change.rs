@@ -24,6 +24,7 @@ pub fn between(
         "cluster.podCIDR": cluster.pod_cidr,
         "cluster.serviceCIDR": cluster.service_cidr,
         "cluster.overlay": cluster.overlay,
+        "cluster.cloudProvider": cluster.external_cloud,
         "machine.state.encryption": machine.encryption,
     };
     let renamed =
@@ -48,6 +49,7 @@ pub fn between(
         "cluster.upgradeKeys": cluster.upgrade_keys,
         "cluster.podSecurity": cluster.pod_security,
         "cluster.issuer": cluster.issuer,
+        "cluster.apiNames": cluster.api_names,
         "machine.hostname": machine.hostname,
         "machine.install": machine.install,
         "machine.state.disk": machine.state_disk,

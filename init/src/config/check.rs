@@ -80,6 +80,14 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
 /// The lowest level whose programs read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
+    let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
+    let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
+    if disks.any(|disk| disk.volumes.is_some()) {
+        return 4;
+    }
+    if !cluster.api_names.is_empty() || cluster.cloud_provider.is_some() {
+        return 4;
+    }
     let is_third = cluster.voter_token.is_some()
         || cluster.expect == Some(0)
         || document.netboot.is_some()
@@ -129,6 +137,23 @@ impl Checker<'_> {
         text.parse()
             .map_err(|error: T::Err| self.problem(field, format!("{error}, found {text:?}")))
             .ok()
+    }
+
+    fn api_names(&mut self, names: Vec<String>) -> Vec<String> {
+        for (index, name) in names.iter().enumerate() {
+            if name.parse::<IpAddr>().is_err() {
+                let field = format!("cluster.apiNames[{index}]");
+                name.split('.').for_each(|label| self.label(&field, label));
+            }
+        }
+        names
+    }
+
+    fn is_external(&mut self, provider: Option<&str>) -> bool {
+        if let Some(provider) = provider {
+            self.expect_text("cluster.cloudProvider", provider, "external");
+        }
+        provider.is_some()
     }
 
     fn cluster(&mut self, cluster: document::Cluster) -> Cluster {
@@ -194,6 +219,8 @@ impl Checker<'_> {
             upgrade_keys,
             pod_security,
             issuer: cluster.issuer,
+            api_names: self.api_names(cluster.api_names),
+            external_cloud: self.is_external(cluster.cloud_provider.as_deref()),
         }
     }
 

@@ -87,6 +87,12 @@ pub struct Cluster {
     /// `https://kubernetes.default.svc.cluster.local` if left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
+    /// Further names and addresses for the API's certificate, as `api.example.com`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub api_names: Vec<String>,
+    /// `external` if a cloud's controller-manager runs in the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloud_provider: Option<String>,
 }
 
 impl std::fmt::Debug for Cluster {

@@ -99,6 +99,13 @@ pub struct Storage {
     pub name: String,
     /// Which blank disks may be taken for it.
     pub disk: DriveMatch,
+    /// Whether it is given to volumes of the class `local`.
+    pub volumes: bool,
+}
+
+impl Storage {
+    /// Below which each is mounted, by its name.
+    pub const FOLDER: &str = "/var/mnt";
 }
 
 /// A proxy for HTTP and HTTPS. Its `Debug` form does not show it: a password may be in its URL.

@@ -201,6 +201,18 @@ fn the_most_voters_are_an_odd_number_or_left_to_the_cluster() {
 }
 
 #[test]
+fn names_of_the_api_and_a_cloud_are_checked_and_need_the_fourth_level() {
+    let with = |line: &str| GOOD.replace("  expect: 1\n", &format!("  expect: 1\n  {line}\n"));
+    let named = decode(&with("apiNames: [api.example.com, 'fd00::1']")).expect("a good document");
+    assert_eq!((named.cluster.api_names.len(), named.level), (2, 4));
+    let cloud = decode(&with("cloudProvider: external")).expect("a good document");
+    assert_eq!((cloud.cluster.external_cloud, cloud.level), (true, 4));
+    for wrong in ["apiNames: ['https://api.example.com']", "cloudProvider: aws"] {
+        assert!(decode(&with(wrong)).is_err(), "{wrong}");
+    }
+}
+
+#[test]
 fn issuer_of_tokens_is_a_url_or_the_usual_one() {
     let with = |issuer: &str| format!("  expect: 1\n  issuer: {issuer}\n");
     let issuer = |yaml: &str| decode(yaml).expect("a good document").cluster.issuer;

@@ -10,15 +10,6 @@ use std::os::fd::AsRawFd as _;
 mod raw {
     #![allow(missing_docs, clippy::undocumented_unsafe_blocks)]
 
-    /// `struct fsuuid` of linux/ext4.h with room for the sixteen bytes.
-    #[repr(C)]
-    #[derive(Default)]
-    pub(super) struct FsUuid {
-        pub(super) length: u32,
-        pub(super) flags: u32,
-        pub(super) uuid: [u8; 16],
-    }
-
     /// `struct dm_ioctl` of linux/dm-ioctl.h, and behind it one `struct dm_target_spec` with its parameters.
     #[repr(C)]
     pub(super) struct Mapping {
@@ -55,30 +46,12 @@ mod raw {
     );
     nix::ioctl_readwrite_bad!(map_load, nix::request_code_readwrite!(0xfd, 9, HEAD_BYTES), Mapping);
     nix::ioctl_none!(reread_partitions, 0x12, 95);
-    nix::ioctl_write_ptr!(ext4_resize, b'f', 16, u64);
-    // The kernel's number is made from the eight bytes in front of the flexible array.
-    nix::ioctl_write_ptr_bad!(ext4_set_uuid, nix::request_code_write!(b'f', 44, 8), FsUuid);
 }
 
 /// Lets the kernel read a disk's partition table again (BLKRRPART). Fails while a partition is in use.
 pub(super) fn reread_partitions(disk: &File) -> io::Result<()> {
     // SAFETY: the request takes no argument; the descriptor is open for the call's duration.
     unsafe { raw::reread_partitions(disk.as_raw_fd()) }?;
-    Ok(())
-}
-
-/// Grows the mounted ext4 file system that `folder` is in (EXT4_IOC_RESIZE_FS).
-pub(super) fn ext4_resize(folder: &File, blocks: u64) -> io::Result<()> {
-    // SAFETY: the kernel reads one u64 from the pointer, which lives for the call.
-    unsafe { raw::ext4_resize(folder.as_raw_fd(), &raw const blocks) }?;
-    Ok(())
-}
-
-/// Gives the mounted ext4 file system that `folder` is in another UUID (EXT4_IOC_SETFSUUID).
-pub(super) fn ext4_set_uuid(folder: &File, uuid: [u8; 16]) -> io::Result<()> {
-    let argument = raw::FsUuid { length: 16, flags: 0, uuid };
-    // SAFETY: the kernel reads the eight bytes of lengths and then `length` bytes, all inside `argument`.
-    unsafe { raw::ext4_set_uuid(folder.as_raw_fd(), &raw const argument) }?;
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use super::gpt::{SECTOR, STORAGE_TYPE};
 use super::{scan, table};
 use crate::console::chain;
 
-const FOLDER: &str = "/var/mnt";
+const FOLDER: &str = Storage::FOLDER;
 /// Has a file for each name that a disk has had. That disk may be late, and no empty one is to stand in for it.
 const KNOWN: &str = "/var/lib/podium/machine/disks";
 

@@ -41,6 +41,7 @@ fn answer(init: &mut Init, request: Request) -> Reply {
         Request::KeepConfig { digest } => accepted(configure::keep(init, &digest)),
         Request::Unlock { secret, dry_run } => accepted(configure::unlock(init, secret, dry_run)),
         Request::Reset(wipe) => accepted(init.reset(wipe)),
+        Request::LoadModule(name) => accepted(init.modules.load(&name)),
     }
 }
 

@@ -1,4 +1,6 @@
 //! The machine's links ([`super::stack`] says which): switched on, and given addresses and routes by DHCP or as the config says.
+//!
+//! A link that asks DHCP also listens to routers of IPv6. The kernel makes addresses and routes of what they say; here they are only told.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,6 +22,9 @@ use crate::console::chain;
 
 /// Routes of the first link win over those of the second.
 const FIRST_METRIC: u32 = 100;
+/// For so long a link without a lease does not tell of what routers have advertised: they are faster than DHCP, and the machine is not
+/// to be known by one address and a moment later by another. Three of DHCP's questions fit in.
+const LEASE_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The links that are configured, by index.
 #[derive(Debug)]
@@ -48,12 +53,46 @@ struct ManagedLink {
     routes: Vec<Route>,
     /// Whether the fixed addresses are on the link.
     fixed: bool,
+    /// What the kernel has made of routers' advertisements.
+    advertised: Vec<Cidr>,
+    lease_wait: LeaseWait,
+}
+
+/// Whether a link still waits for DHCP before it tells of its other addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaseWait {
+    /// It has a lease.
+    Leased,
+    Until(Duration),
+    /// There seems to be no server.
+    Over,
+}
+
+impl LeaseWait {
+    fn next(self, now: Duration, has_lease: bool) -> Self {
+        match self {
+            _ if has_lease => Self::Leased,
+            Self::Leased => Self::Until(now + LEASE_PATIENCE),
+            Self::Until(end) if now < end => self,
+            Self::Until(_) | Self::Over => Self::Over,
+        }
+    }
+
+    fn end(self) -> Option<Duration> {
+        match self {
+            Self::Until(end) => Some(end),
+            Self::Leased | Self::Over => None,
+        }
+    }
 }
 
 impl ManagedLink {
     fn status(&self) -> LinkStatus {
         let fixed = self.addressing.addresses.iter().copied().filter(|_| self.fixed);
-        let addresses: Vec<Cidr> = fixed.chain(self.client.lease().map(|it| it.address)).collect();
+        let advertised =
+            self.advertised.iter().copied().filter(|_| self.lease_wait.end().is_none());
+        let leased = self.client.lease().map(|it| it.address);
+        let addresses: Vec<Cidr> = fixed.chain(leased).chain(advertised).collect();
         let lease = if self.addressing.dhcp { self.client.describe() } else { String::new() };
         let Link { name, mtu, carrier, .. } = self.link.clone();
         LinkStatus { name, mac: self.mac, mtu, carrier, addresses, lease }
@@ -80,7 +119,7 @@ impl ManagedLink {
 
 impl Links {
     pub(super) fn open(config: NetworkConfig) -> Result<Self, NetlinkError> {
-        let watch = LinkWatch::open()?;
+        let watch = LinkWatch::open()?.with_ipv6_addresses()?;
         let mut netlink = Netlink::open()?;
         if let Some(lo) = netlink.link("lo")? {
             netlink.set_up(lo.index, true)?;
@@ -106,11 +145,15 @@ impl Links {
             self.receive(index, now);
             self.step_client(index, now, Event::Tick);
         }
+        for link in self.links.values_mut() {
+            link.lease_wait = link.lease_wait.next(now, link.client.lease().is_some());
+        }
     }
 
     /// When to come back.
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.links.values().filter_map(|link| link.client.next_wake()).min()
+        let wakes = |link: &ManagedLink| [link.client.next_wake(), link.lease_wait.end()];
+        self.links.values().flat_map(wakes).flatten().min()
     }
 
     /// What to wait for.
@@ -163,6 +206,11 @@ impl Links {
                 report_error(&error);
             }
         }
+        let advertised = self.netlink.advertised_addresses()?;
+        for (index, link) in &mut self.links {
+            let own = advertised.iter().filter(|(of, _)| of == index);
+            link.advertised = own.map(|(_, address)| *address).collect();
+        }
         Ok(())
     }
 
@@ -174,6 +222,9 @@ impl Links {
         now: Duration,
     ) -> Result<(), NetlinkError> {
         let (index, Some(mac)) = (link.index, link.mac) else { return Ok(()) };
+        if !self.links.contains_key(&index) {
+            hear_routers(&link.name, addressing.dhcp);
+        }
         if !link.up {
             self.netlink.set_up(index, true)?;
         }
@@ -191,9 +242,14 @@ impl Links {
             renewing: None,
             routes: Vec::new(),
             fixed: false,
+            advertised: Vec::new(),
+            lease_wait: LeaseWait::Until(now + LEASE_PATIENCE),
         });
         // A bond takes the address of its first port.
         (configured.link, configured.mac) = (link.clone(), mac);
+        if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
+            configured.lease_wait = LeaseWait::Until(now + LEASE_PATIENCE);
+        }
         let (asks, fixed) = (configured.addressing.dhcp, configured.fix(&mut self.netlink));
         match (had_carrier, link.carrier) {
             (false, true) if asks => self.step_client(index, now, Event::LinkUp),
@@ -307,6 +363,32 @@ impl Links {
     }
 }
 
+/// A machine that forwards, as every node does, ignores advertisements unless it is told to hear them all the same.
+fn hear_routers(link: &str, hears: bool) {
+    let file = format!("/proc/sys/net/ipv6/conf/{link}/accept_ra");
+    match std::fs::write(&file, if hears { "2" } else { "0" }) {
+        // Without the file the link has no IPv6.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            report(&Report::Warning(format!("{file}: {error}")));
+        }
+        Ok(()) | Err(_) => {}
+    }
+}
+
 pub(super) fn report_error(error: &dyn std::error::Error) {
     report(&Report::Warning(chain(error)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_waits_for_a_lease_for_a_while_and_again_when_it_has_lost_one() {
+        let at = Duration::from_secs;
+        let waiting = LeaseWait::Leased.next(at(100), false);
+        assert_eq!(waiting.next(at(114), false).end(), Some(at(115)));
+        assert_eq!(waiting.next(at(101), true), LeaseWait::Leased);
+        assert_eq!(waiting.next(at(115), false).next(at(200), false), LeaseWait::Over);
+    }
 }

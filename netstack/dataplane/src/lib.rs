@@ -1,9 +1,9 @@
 //! The node's data path: pods' links, the pod network's routes, and services, all programmed into the kernel over netlink.
 //!
 //! ```text
-//!  pod ── eth0 ─┬─ veth ── route pod/32 ── routing ── uplink (masqueraded if it leaves the cluster)
+//!  pod ── eth0 ─┬─ veth ── route to it ─── routing ── uplink (masqueraded if it leaves the cluster)
 //!               │                             │
-//!               └ default via the node's      ├─ nat prerouting/output: cluster IP → endpoint  (maps, O(1) per packet)
+//!               └ default via the node's      ├─ nat prerouting/output: service → endpoint     (maps, O(1) per packet)
 //!                 pod address                 ├─ nat postrouting: outside and hairpin change their source
 //!                                             ├─ filter: what goes to a pod that is gone is reset
 //!                                             └─ raw: look-ups at the DNS address are not tracked
@@ -18,6 +18,8 @@
 //!
 //! Invariants: no address translation between pods and nodes; a service's endpoints change for all packets at once.
 
+mod family;
+pub mod filter;
 mod flows;
 mod nft;
 pub mod overlay;
@@ -25,32 +27,29 @@ mod pods;
 mod services;
 mod table;
 
+pub use family::{Family, FamilyConfig, node_address};
 pub use pods::{PodLink, link_name};
-pub use services::{Change, Endpoint, Protocol, ServiceAddress, ServiceTable, changes};
+pub use services::{Endpoint, Protocol, ServiceAddress, ServiceChanges, ServiceRow, ServiceTable};
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use podium_link::Cidr;
 use podium_link::netlink::{Netlink, NetlinkError};
 
-use crate::table::Table;
+use crate::nft::failed;
+use crate::nft::socket::NftSocket;
+use crate::table::{Former, Table};
 
 /// The link that holds the node's addresses inside the cluster.
 pub const NODE_LINK: &str = "podium0";
 
-/// What a node's data path is made for. IPv4.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a node's data path is made for.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataplaneConfig {
-    /// The node's part of the pod addresses; its first address is the node's own.
-    pub node_pods: Cidr,
-    /// All pod addresses of the cluster.
-    pub cluster_pods: Cidr,
-    /// The cluster's own range of service addresses. Others may come: [`Dataplane::apply_ranges`].
-    pub services: Cidr,
-    /// The cluster's DNS address: every node answers it itself.
-    pub dns: Ipv4Addr,
+    /// At most one of each family. The other may come later: [`Dataplane::add_family`].
+    pub families: Vec<FamilyConfig>,
     /// The largest packet of pods, in bytes.
     pub mtu_bytes: u32,
 }
@@ -58,8 +57,8 @@ pub struct DataplaneConfig {
 /// Why the kernel's data path could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum DataplaneError {
-    /// A config that is not IPv4.
-    #[error("{0} is not an IPv4 network")]
+    /// An address of a family that the node has not, or ranges that do not go with those that it has.
+    #[error("{0} does not go with this node's addresses")]
     Family(Cidr),
     /// Links, addresses or routes.
     #[error("program links and routes")]
@@ -73,6 +72,9 @@ pub enum DataplaneError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// One of the kernel's settings could not be written.
+    #[error("write {0}")]
+    Setting(String, #[source] std::io::Error),
     /// A pod's network namespace could not be entered.
     #[error("enter the network namespace of pod link {0}")]
     Namespace(String, #[source] std::io::Error),
@@ -81,107 +83,186 @@ pub enum DataplaneError {
 /// The kernel's data path, of the network namespace in which it was opened. Calls block, briefly.
 #[derive(Debug)]
 pub struct Dataplane {
-    config: DataplaneConfig,
     netlink: Netlink,
-    table: Table,
-    /// Ranges of service addresses beside the config's.
-    ranges: BTreeSet<Cidr>,
-    programmed: ServiceTable,
-    /// Flows may still go to former endpoints. An earlier node may have left some.
-    flows_due: bool,
+    socket: NftSocket,
+    tables: BTreeMap<Family, Table>,
+    mtu_bytes: u32,
+    /// What it was told, for a family that is added. Until then the kernel keeps what an earlier node left.
+    services: Option<ServiceTable>,
+    ranges: Option<BTreeSet<Cidr>>,
+    nodes: Option<BTreeSet<IpAddr>>,
+    /// Flows of these families may still go to former endpoints. An earlier node may have left some.
+    flows_due: BTreeSet<Family>,
     /// The namespaces of connected pods by their links' names. One that nobody else holds any more ends with the pod's
     /// link, at [`Dataplane::detach_pod`].
     pods: BTreeMap<String, OwnedFd>,
 }
 
 impl Dataplane {
-    /// Makes the node's link, addresses, routes and base rules if they are missing, and reads back the services that an
-    /// earlier node programmed.
+    /// Makes the node's link, addresses, routes and base rules if they are missing. The services that an earlier node programmed
+    /// stay until this one is told of services.
     ///
     /// # Errors
     /// The kernel lacks a module, or refuses.
     pub fn open(config: DataplaneConfig) -> Result<Self, DataplaneError> {
-        let mut netlink = Netlink::open()?;
-        pods::ensure_node_link(&mut netlink, &config)?;
-        let ranges = pods::routed_services(&mut netlink, &config)?;
-        let table = Table::open(&table::Ranges::new(&config, &ranges)?)?;
-        let programmed = table.read_back()?;
-        let pods = BTreeMap::new();
-        Ok(Self { config, netlink, table, ranges, programmed, flows_due: true, pods })
+        let mut dataplane = Self {
+            netlink: Netlink::open()?,
+            socket: NftSocket::open().map_err(failed("connect"))?,
+            tables: BTreeMap::new(),
+            mtu_bytes: config.mtu_bytes,
+            services: None,
+            ranges: None,
+            nodes: None,
+            flows_due: BTreeSet::new(),
+            pods: BTreeMap::new(),
+        };
+        config.families.into_iter().try_for_each(|family| dataplane.add_family(family))?;
+        Ok(dataplane)
     }
 
-    /// What the kernel does with services now.
-    #[must_use]
-    pub fn programmed(&self) -> &ServiceTable {
-        &self.programmed
-    }
-
-    /// Makes the kernel serve `desired`, in one transaction, and returns how many services changed. Flows of datagrams to former
-    /// endpoints move to others.
+    /// Opens a family, or finds it open, and programs what has been said of its services, ranges and nodes.
     ///
     /// # Errors
-    /// The kernel refuses; then no service has changed, or all have and flows have not moved, which the next call makes up for.
-    pub fn apply_services(&mut self, desired: &ServiceTable) -> Result<usize, DataplaneError> {
-        let changes = changes(&self.programmed, desired);
-        self.table.apply(&changes)?;
-        self.flows_due |= flows::may_be_stale(&self.programmed, &changes);
-        for change in &changes {
-            match change {
-                Change::Add(service, endpoints) | Change::Replace(service, endpoints) => {
-                    self.programmed.insert(*service, endpoints.clone());
-                }
-                Change::Remove(service) => {
-                    self.programmed.remove(service);
-                }
+    /// It is open with other pod addresses; or the kernel refuses, and the next call does the rest.
+    pub fn add_family(&mut self, config: FamilyConfig) -> Result<(), DataplaneError> {
+        if let Some(stray) = config.stray() {
+            return Err(DataplaneError::Family(stray));
+        }
+        let family = config.family();
+        match self.tables.get(&family) {
+            Some(open) if open.config.node_pods != config.node_pods => {
+                return Err(DataplaneError::Family(config.node_pods));
+            }
+            Some(_) => {}
+            None => {
+                pods::ensure_node_link(&mut self.netlink, &config)?;
+                let ranges = pods::routed_services(&mut self.netlink, &config)?;
+                self.tables.insert(family, Table::open(&self.socket, config, ranges)?);
+                self.flows_due.insert(family);
             }
         }
-        if self.flows_due {
-            self.table.move_flows(&self.programmed)?;
-            self.flows_due = false;
-        }
-        Ok(changes.len())
+        self.settle_ranges()?;
+        self.settle_nodes()?;
+        self.settle_services(&Former::new())
     }
 
-    /// Says in which ranges, beside the config's, service addresses are: who asks one there that has no endpoint is refused at once.
+    /// Makes the kernel serve `desired` and nothing else, and returns how many rows are not what it was last told. This looks at every
+    /// row; [`Dataplane::change_services`] does not.
+    ///
+    /// # Errors
+    /// As that.
+    pub fn apply_services(&mut self, desired: &ServiceTable) -> Result<usize, DataplaneError> {
+        let known = self.services.iter().flat_map(ServiceTable::keys);
+        let mut changes: ServiceChanges = known.map(|service| (*service, None)).collect();
+        changes.extend(desired.iter().map(|(service, row)| (*service, Some(row.clone()))));
+        self.change_services(changes)
+    }
+
+    /// Changes rows, in one transaction for each family, and returns how many were otherwise before. The first call says all there is:
+    /// what else an earlier node has left goes. Flows of datagrams to former endpoints move to others.
+    ///
+    /// # Errors
+    /// The kernel refuses. The changes are remembered, and the next call, with or without more, makes up for it.
+    pub fn change_services(&mut self, changes: ServiceChanges) -> Result<usize, DataplaneError> {
+        let services = self.services.get_or_insert_default();
+        let mut former = Former::new();
+        for (service, row) in changes {
+            if services.get(&service) == row.as_ref() {
+                continue;
+            }
+            if flows::may_be_stale(&service, services.get(&service), row.as_ref()) {
+                self.flows_due.insert(Family::of(service.address));
+            }
+            let before = match row {
+                Some(row) => services.insert(service, row),
+                None => services.remove(&service),
+            };
+            former.insert(service, before);
+        }
+        self.settle_services(&former).map(|()| former.len())
+    }
+
+    fn settle_services(&mut self, former: &Former) -> Result<(), DataplaneError> {
+        let Some(services) = &self.services else { return Ok(()) };
+        // Every table must hear of the changes, whatever became of the one before.
+        let mut result = Ok(());
+        for table in self.tables.values_mut() {
+            result = result.and(table.serve(&self.socket, services, former));
+        }
+        result?;
+        for family in self.tables.keys() {
+            if self.flows_due.contains(family) {
+                flows::forget_stale(&self.socket, *family, services)
+                    .map_err(failed("move flows"))?;
+                self.flows_due.remove(family);
+            }
+        }
+        Ok(())
+    }
+
+    /// Says in which ranges, beside the config's, service addresses are: who asks one there that no service has is refused at once.
     ///
     /// # Errors
     /// The kernel refuses; then the next call does all of it again.
     pub fn apply_ranges(&mut self, desired: &BTreeSet<Cidr>) -> Result<(), DataplaneError> {
-        if self.ranges == *desired {
-            return Ok(());
+        self.ranges = Some(desired.clone());
+        self.settle_ranges()
+    }
+
+    fn settle_ranges(&mut self) -> Result<(), DataplaneError> {
+        let Some(all) = &self.ranges else { return Ok(()) };
+        for (family, table) in &mut self.tables {
+            let own = table.config.services.network();
+            let is_more = |range: &Cidr| Family::of(range.address) == *family && *range != own;
+            let desired: BTreeSet<Cidr> =
+                all.iter().map(|range| range.network()).filter(is_more).collect();
+            if table.ranges != desired {
+                pods::route_services(&mut self.netlink, &table.config, (&table.ranges, &desired))?;
+                table.set_ranges(&self.socket, desired)?;
+            }
         }
-        pods::route_services(&mut self.netlink, &self.config, (&self.ranges, desired))?;
-        self.table.set_ranges(&table::Ranges::new(&self.config, desired)?)?;
-        self.ranges.clone_from(desired);
         Ok(())
     }
 
     /// Says which addresses are nodes': pods reach those without masquerade.
     ///
     /// # Errors
-    /// The kernel refuses; then nothing has changed.
-    pub fn apply_nodes(&mut self, desired: &BTreeSet<Ipv4Addr>) -> Result<(), DataplaneError> {
-        self.table.apply_nodes(desired)
+    /// The kernel refuses; then the next call does the rest.
+    pub fn apply_nodes(&mut self, desired: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
+        self.nodes = Some(desired.clone());
+        self.settle_nodes()
     }
 
-    /// Connects a pod's network namespace, or finds it connected.
+    fn settle_nodes(&mut self) -> Result<(), DataplaneError> {
+        let Some(nodes) = &self.nodes else { return Ok(()) };
+        self.tables.values_mut().try_for_each(|table| table.apply_nodes(&self.socket, nodes))
+    }
+
+    /// Connects a pod's network namespace, or finds it connected and gives it the addresses that it lacks.
     ///
     /// # Errors
-    /// The kernel refuses, or the namespace cannot be entered.
+    /// An address is of a family that is not open, the kernel refuses, or the namespace cannot be entered.
     pub fn attach_pod(&mut self, pod: &PodLink<'_>) -> Result<(), DataplaneError> {
-        pods::attach(&mut self.netlink, &self.config, pod)?;
+        let own = |address: &IpAddr| {
+            let table = self.tables.get(&Family::of(*address));
+            table
+                .map(|it| it.config.node_address())
+                .ok_or(DataplaneError::Family(family::alone(*address)))
+        };
+        let own: Vec<IpAddr> = pod.addresses.iter().map(own).collect::<Result<_, _>>()?;
+        pods::attach(&mut self.netlink, pod, &own, self.mtu_bytes)?;
         let failed = |error| DataplaneError::Namespace(pod.name.to_owned(), error);
         let held = pod.namespace.try_clone_to_owned().map_err(failed)?;
         self.pods.insert(pod.name.to_owned(), held);
-        self.table.add_pod(pod.address)
+        pod.addresses.iter().try_for_each(|address| table::add_pod(&self.socket, *address))
     }
 
-    /// Disconnects a pod, by the name of its link and its address. One that is not connected is no error.
+    /// Disconnects a pod, by the name of its link and its addresses. One that is not connected is no error.
     ///
     /// # Errors
     /// The kernel refuses.
-    pub fn detach_pod(&mut self, link: &str, address: Ipv4Addr) -> Result<(), DataplaneError> {
-        self.table.remove_pod(address)?;
+    pub fn detach_pod(&mut self, link: &str, addresses: &[IpAddr]) -> Result<(), DataplaneError> {
+        addresses.iter().try_for_each(|address| table::remove_pod(&self.socket, *address))?;
         self.pods.remove(link);
         if let Some(link) = self.netlink.link(link)? {
             self.netlink.delete_link(link.index)?;
@@ -195,7 +276,7 @@ impl Dataplane {
     /// # Errors
     /// The kernel refuses one of them, or its namespace cannot be entered; the others are changed.
     pub fn apply_mtu(&mut self, mtu_bytes: u32) -> Result<usize, DataplaneError> {
-        self.config.mtu_bytes = mtu_bytes;
+        self.mtu_bytes = mtu_bytes;
         let (mut changed, mut refused) = (0, None);
         for (name, namespace) in &self.pods {
             match pods::set_mtu(&mut self.netlink, name, namespace.as_fd(), mtu_bytes) {
@@ -206,21 +287,23 @@ impl Dataplane {
         refused.map_or(Ok(changed), Err)
     }
 
-    /// The addresses of all connected pods, by the names of their links.
+    /// The addresses of all connected pods, by the names of their links; IPv4 is first.
     ///
     /// # Errors
     /// The kernel does not answer.
-    pub fn attached(&mut self) -> Result<BTreeMap<String, Ipv4Addr>, DataplaneError> {
+    pub fn attached(&mut self) -> Result<BTreeMap<String, Vec<IpAddr>>, DataplaneError> {
         let links = self.netlink.links()?.into_iter();
         let pods = links.filter(|link| link.name.starts_with(pods::LINK_PREFIX));
-        let mut names: BTreeMap<u32, String> = pods.map(|link| (link.index, link.name)).collect();
-        let routes = self.netlink.routes()?.into_iter();
-        let address = |route: podium_link::netlink::Route| match route.destination.address {
-            IpAddr::V4(address) if route.destination.prefix_length == 32 => {
-                Some((names.remove(&route.link)?, address))
+        let names: BTreeMap<u32, String> = pods.map(|link| (link.index, link.name)).collect();
+        let mut attached: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+        for route in self.netlink.routes()? {
+            let address = route.destination.address;
+            if let Some(name) =
+                names.get(&route.link).filter(|_| route.destination == family::alone(address))
+            {
+                attached.entry(name.clone()).or_default().push(address);
             }
-            _ => None,
-        };
-        Ok(routes.filter_map(address).collect())
+        }
+        Ok(attached)
     }
 }

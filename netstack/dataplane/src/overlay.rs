@@ -11,12 +11,16 @@
 //! Ours, and so changed and removed here: the links [`WIREGUARD_LINK`] and [`VXLAN_LINK`] with all that hangs on them, and
 //! routes through a gateway to a part of the cluster's pod addresses that prefer the node's own pod address.
 //!
+//! In IPv6 every part of the pod addresses is the [`Cidr::twin`] of one in IPv4, and goes through the same tunnel. Either family may
+//! carry the tunnels.
+//!
 //! Needs the node's own pod address to be on the node ([`crate::Dataplane::open`]): routes prefer it as the source.
 //!
 //! Specifications: the WireGuard protocol (its data message adds 32 bytes to UDP and IP), RFC 7348 (VXLAN).
 
 mod key;
 mod plan;
+mod want;
 mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +32,8 @@ use podium_link::netlink::{Link, NeighbourTable, Netlink, NetlinkError, Route, V
 pub use key::{KeyError, PrivateKey, PublicKey};
 pub use wireguard::WireGuardError;
 
-use crate::overlay::plan::{Step, Tables, Tunnel, plan};
+use crate::overlay::plan::{Step, Tables, plan};
+use crate::overlay::want::{Place, hardware_address};
 use crate::overlay::wireguard::WireGuard;
 
 /// The WireGuard link.
@@ -41,6 +46,8 @@ pub const WIREGUARD_PORT: u16 = 51820;
 pub const VXLAN_PORT: u16 = 4789;
 /// One network is enough: pods are told apart by address.
 const VXLAN_ID: u32 = 1;
+/// A link with less has no IPv6 (RFC 8200, section 5).
+const LEAST_IPV6_MTU_BYTES: u32 = 1280;
 
 /// How packets reach other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +83,7 @@ impl OverlayMode {
         }
     }
 
-    fn link(&self) -> Option<&'static str> {
+    pub(crate) fn link(&self) -> Option<&'static str> {
         match self {
             Self::WireGuard(_) => Some(WIREGUARD_LINK),
             Self::Vxlan => Some(VXLAN_LINK),
@@ -105,8 +112,19 @@ pub struct OverlayPeer {
     pub endpoint: SocketAddr,
     /// All its addresses outside the cluster: what it sends from them to pods is accepted.
     pub addresses: BTreeSet<IpAddr>,
-    /// Its parts of the pod addresses; the first one's first address is the node's own.
+    /// Its parts of the pod addresses in IPv4; the first one's first address is the node's own.
     pub pods: Vec<Cidr>,
+    /// Whether it is behind NAT: then `endpoint` is a guess, and where its packets come from is the truth. WireGuard alone can do that.
+    pub roams: bool,
+}
+
+/// What the network between the machines is like, beyond what the own link says.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Underlay {
+    /// The largest packet that passes between all machines, in bytes, if one has found a limit.
+    pub limit_bytes: Option<u32>,
+    /// Whether this machine is behind NAT, and so has to keep its tunnels open for the others.
+    pub behind_nat: bool,
 }
 
 /// What [`Overlay::apply`] did.
@@ -129,6 +147,14 @@ pub enum OverlayError {
     /// The machine's own address is on none of its links.
     #[error("no link has this machine's address {0}")]
     NoUplink(IpAddr),
+    /// Without a tunnel, or in VXLAN, a node has to have an address of the right family.
+    #[error("node {node} has no address by which {pods} could be reached")]
+    NoWay {
+        /// Its name.
+        node: String,
+        /// Its part of the pod addresses.
+        pods: Cidr,
+    },
     /// Links, routes or neighbours.
     #[error("program the overlay's links and routes")]
     Route(#[from] NetlinkError),
@@ -142,6 +168,9 @@ pub enum OverlayError {
 pub struct Overlay {
     config: OverlayConfig,
     node: Ipv4Addr,
+    /// All pod addresses in IPv6, once there are any.
+    ipv6: Option<Cidr>,
+    underlay: Underlay,
     netlink: Netlink,
     /// Opened when the link is there: before, the kernel may not have the module.
     wireguard: Option<WireGuard>,
@@ -157,7 +186,19 @@ impl Overlay {
     pub fn open(config: OverlayConfig) -> Result<Self, OverlayError> {
         let node = first(config.node_pods).ok_or(OverlayError::Family(config.node_pods))?;
         let netlink = Netlink::open()?;
-        Ok(Self { config, node, netlink, wireguard: None, told: BTreeMap::new() })
+        let (underlay, told) = Default::default();
+        Ok(Self { config, node, ipv6: None, underlay, netlink, wireguard: None, told })
+    }
+
+    /// Carries IPv6 too from the next [`Overlay::apply`] on. `cluster_pods`: all pod addresses of that family, of which the node has
+    /// its own by then.
+    pub fn add_ipv6(&mut self, cluster_pods: Cidr) {
+        self.ipv6 = Some(cluster_pods);
+    }
+
+    /// Says what the next [`Overlay::apply`] has to allow for.
+    pub fn set_underlay(&mut self, underlay: Underlay) {
+        self.underlay = underlay;
     }
 
     /// Makes the kernel reach `peers` from this machine's address `own`, changing what differs and nothing else.
@@ -171,13 +212,16 @@ impl Overlay {
         peers: &BTreeMap<String, OverlayPeer>,
     ) -> Result<Applied, OverlayError> {
         let uplink = self.netlink.link_with(own)?.ok_or(OverlayError::NoUplink(own))?;
-        let mtu_bytes = uplink.mtu.saturating_sub(self.config.mode.overhead_bytes(own));
+        let mtu_bytes = self.mtu_bytes(&uplink, own, peers);
         let mut applied = Applied { mtu_bytes, ..Applied::default() };
         self.remove_others(&mut applied)?;
-        let device = self.ensure_device(mtu_bytes, &mut applied)?;
+        let device = self.ensure_device(own, &mut applied)?;
         let link = device.as_ref().map_or(uplink.index, |device| device.index);
-        let want = self.want(link, peers);
-        let have = self.observe(device.as_ref(), &want)?;
+        let (mode, behind_nat) = (&self.config.mode, self.underlay.behind_nat);
+        let place = Place { mode, link, own, node: self.node, ipv6: self.ipv6, behind_nat };
+        let want = place.want(peers, &mut applied.refused);
+        let mut have = self.observe(device.as_ref())?;
+        self.let_roam(peers, &mut have);
         for step in plan(&want, &have) {
             match self.perform(link, &step) {
                 Ok(()) => applied.changed += 1,
@@ -186,6 +230,27 @@ impl Overlay {
         }
         self.told.retain(|key, _| want.tunnels.contains_key(key));
         Ok(applied)
+    }
+
+    fn mtu_bytes(&self, uplink: &Link, own: IpAddr, peers: &BTreeMap<String, OverlayPeer>) -> u32 {
+        let ends = peers.values().map(|peer| peer.endpoint.ip());
+        let overhead = |end| self.config.mode.overhead_bytes(end);
+        let overhead = ends.map(overhead).fold(overhead(own), u32::max);
+        let passes = self.underlay.limit_bytes.map_or(uplink.mtu, |limit| limit.min(uplink.mtu));
+        // What is too large then is cut into pieces outside of the tunnel.
+        let least = if self.ipv6.is_some() { LEAST_IPV6_MTU_BYTES } else { 0 };
+        passes.saturating_sub(overhead).max(least)
+    }
+
+    /// Takes an endpoint that WireGuard has learnt for the one that is wanted, unless the peer has named another since.
+    fn let_roam(&self, peers: &BTreeMap<String, OverlayPeer>, have: &mut Tables) {
+        for peer in peers.values() {
+            let Some(key) = peer.public_key else { continue };
+            let Some(tunnel) = have.tunnels.get_mut(&key) else { continue };
+            if peer.roams || self.told.get(&key) == Some(&peer.endpoint) {
+                tunnel.endpoint = tunnel.endpoint.map(|_| peer.endpoint);
+            }
+        }
     }
 
     /// The links of other modes: the config may have changed since the last start.
@@ -205,12 +270,13 @@ impl Overlay {
     /// The overlay's own link, as it should be; none without a tunnel.
     fn ensure_device(
         &mut self,
-        mtu: u32,
+        own: IpAddr,
         applied: &mut Applied,
     ) -> Result<Option<Link>, OverlayError> {
+        let mtu = applied.mtu_bytes;
         let device = match &self.config.mode {
             OverlayMode::WireGuard(_) => self.ensure_wireguard(mtu, applied)?,
-            OverlayMode::Vxlan => self.ensure_vxlan(mtu, applied)?,
+            OverlayMode::Vxlan => self.ensure_vxlan(own, applied)?,
             OverlayMode::Routes => return Ok(None),
         };
         if device.mtu != mtu {
@@ -244,16 +310,17 @@ impl Overlay {
         Ok(device)
     }
 
-    fn ensure_vxlan(&mut self, mtu: u32, applied: &mut Applied) -> Result<Link, OverlayError> {
-        let mac = hardware_address(self.node);
+    fn ensure_vxlan(&mut self, own: IpAddr, applied: &mut Applied) -> Result<Link, OverlayError> {
+        let (mac, mtu) = (hardware_address(self.node, own), applied.mtu_bytes);
         if let Some(device) = self.netlink.link(VXLAN_LINK)? {
             if device.mac == Some(mac) {
                 return Ok(device);
             }
-            // Another part of the pod addresses: nothing that hangs on the link is right any more.
+            // Another part of the pod addresses, or another family below: nothing that hangs on the link is right any more.
             self.netlink.delete_link(device.index)?;
         }
-        let vxlan = Vxlan { name: VXLAN_LINK, id: VXLAN_ID, port: VXLAN_PORT, mac, mtu };
+        let ipv6 = own.is_ipv6();
+        let vxlan = Vxlan { name: VXLAN_LINK, id: VXLAN_ID, port: VXLAN_PORT, mac, mtu, ipv6 };
         self.netlink.add_vxlan(&vxlan)?;
         applied.changed += 1;
         self.find(VXLAN_LINK)
@@ -264,46 +331,8 @@ impl Overlay {
         Ok(self.netlink.link(name)?.ok_or_else(absent)?)
     }
 
-    /// What the kernel should hold. `link` is the overlay's own, or else the uplink.
-    fn want(&self, link: u32, peers: &BTreeMap<String, OverlayPeer>) -> Tables {
-        let mut want = Tables::default();
-        for peer in peers.values() {
-            let pods: Vec<Cidr> =
-                peer.pods.iter().map(|it| it.network()).filter(|it| it.address.is_ipv4()).collect();
-            let Some(gateway) = pods.first().and_then(|cidr| first(*cidr)) else { continue };
-            let underlay = peer.endpoint.ip();
-            let gateway = match &self.config.mode {
-                OverlayMode::WireGuard(_) => {
-                    let Some(key) = peer.public_key else { continue };
-                    let hosts = peer.addresses.iter().map(|it| Cidr::new(*it, 128));
-                    let allowed = pods.iter().copied().chain(hosts).collect();
-                    want.tunnels.insert(key, Tunnel { endpoint: Some(peer.endpoint), allowed });
-                    None
-                }
-                OverlayMode::Vxlan => {
-                    let mac = hardware_address(gateway);
-                    want.neighbours.insert(IpAddr::V4(gateway), mac);
-                    want.forwarding.insert(mac, underlay);
-                    Some(IpAddr::V4(gateway))
-                }
-                OverlayMode::Routes => Some(underlay),
-            };
-            let route = |destination| Route {
-                destination,
-                gateway,
-                link,
-                preferred_source: Some(IpAddr::V4(self.node)),
-                metric: 0,
-                // The far end of a VXLAN link has no address that shares a network with ours.
-                onlink: self.config.mode == OverlayMode::Vxlan,
-            };
-            want.routes.extend(pods.iter().map(|cidr| (*cidr, route(*cidr))));
-        }
-        want
-    }
-
     /// What the kernel holds of ours.
-    fn observe(&mut self, device: Option<&Link>, want: &Tables) -> Result<Tables, OverlayError> {
+    fn observe(&mut self, device: Option<&Link>) -> Result<Tables, OverlayError> {
         let mut have = Tables::default();
         let own_link = device.map(|device| device.index);
         let routes = self.netlink.routes()?.into_iter();
@@ -312,12 +341,6 @@ impl Overlay {
         let Some(device) = device else { return Ok(have) };
         if let Some(wireguard) = &mut self.wireguard {
             have.tunnels = wireguard.tunnels(device.index)?;
-            for (key, tunnel) in &mut have.tunnels {
-                let wanted = want.tunnels.get(key).and_then(|it| it.endpoint);
-                if wanted.is_some() && self.told.get(key) == wanted.as_ref() {
-                    tunnel.endpoint = wanted;
-                }
-            }
         } else {
             let neighbours = self.netlink.neighbours(device.index, NeighbourTable::Addresses)?;
             have.neighbours = neighbours.iter().map(|it| (it.address, it.mac)).collect();
@@ -328,12 +351,14 @@ impl Overlay {
     }
 
     fn is_ours(&self, route: &Route, own_link: Option<u32>) -> bool {
-        let to_pods = self.config.cluster_pods.contains(route.destination.address)
-            && route.destination.prefix_length > self.config.cluster_pods.prefix_length;
-        let through_gateway = route.gateway.is_some()
-            && route.preferred_source == Some(IpAddr::V4(self.node))
-            && to_pods;
-        route.destination.address.is_ipv4() && (own_link == Some(route.link) || through_gateway)
+        let Cidr { address, prefix_length } = route.destination;
+        let is_part = |all: Cidr| all.contains(address) && prefix_length > all.prefix_length;
+        let to_pods = is_part(self.config.cluster_pods) || self.ipv6.is_some_and(is_part);
+        let source = want::source(self.node, self.ipv6, route.destination);
+        let through_gateway = route.gateway.is_some() && route.preferred_source == source;
+        // In IPv6 the kernel has routes of its own on every link.
+        let on_own_link = own_link == Some(route.link) && (address.is_ipv4() || to_pods);
+        on_own_link || (through_gateway && to_pods)
     }
 
     fn perform(&mut self, link: u32, step: &Step) -> Result<(), OverlayError> {
@@ -344,6 +369,10 @@ impl Overlay {
                 if let Some(endpoint) = endpoint {
                     self.told.insert(*key, *endpoint);
                 }
+            }
+            Step::KeepAlive(key, seconds) => {
+                let Some(wireguard) = &mut self.wireguard else { return Ok(()) };
+                wireguard.keep_alive(link, *key, *seconds)?;
             }
             Step::RemoveTunnel(key) => {
                 let Some(wireguard) = &mut self.wireguard else { return Ok(()) };
@@ -372,13 +401,6 @@ fn first(cidr: Cidr) -> Option<Ipv4Addr> {
         IpAddr::V4(network) => Some(Ipv4Addr::from(u32::from(network).wrapping_add(1))),
         IpAddr::V6(_) => None,
     }
-}
-
-/// The hardware address of a node's VXLAN link, which all others can compute: locally administered (IEEE 802, bit 1 of
-/// the first byte), and the rest is the node's own pod address.
-fn hardware_address(node: Ipv4Addr) -> [u8; 6] {
-    let [a, b, c, d] = node.octets();
-    [0x02, 0x50, a, b, c, d]
 }
 
 #[cfg(test)]

@@ -1,18 +1,22 @@
-//! A pod's link: a veth pair, one address of /32 in the pod, one route to it on the node.
+//! A pod's link: a veth pair, one address of each family in the pod, one route to each on the node.
 //!
 //! There is no bridge, so pods share no broadcast domain: a pod sees only packets that are routed to it. Its next hop for
-//! everything is the node's own pod address, which the kernel answers for on every link.
+//! everything is the node's own pod address, which the kernel answers for on every link. With IPv6 it does not, so every link has
+//! `fe80::1`; and both ends are told each other, because nobody can be asked before the link's own addresses have been checked.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
 
 use podium_link::Cidr;
-use podium_link::netlink::{Netlink, NetlinkError, Route};
+use podium_link::netlink::{Link, Neighbour, NeighbourTable, Netlink, NetlinkError, Route};
 
-use crate::{DataplaneConfig, DataplaneError, NODE_LINK};
+use crate::family::{Family, FamilyConfig, alone};
+use crate::{DataplaneError, NODE_LINK};
 
 pub(crate) const LINK_PREFIX: &str = "veth";
+const IPV6_GATEWAY: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
+const LINK_LOCAL: Cidr = Cidr { address: IPV6_GATEWAY, prefix_length: 64 };
 /// The link's name inside the pod.
 const POD_LINK: &str = "eth0";
 
@@ -23,8 +27,8 @@ pub struct PodLink<'a> {
     pub name: &'a str,
     /// The pod's network namespace.
     pub namespace: BorrowedFd<'a>,
-    /// The pod's address, out of the node's part.
-    pub address: Ipv4Addr,
+    /// The pod's addresses, out of the node's parts: at most one of each family.
+    pub addresses: &'a [IpAddr],
 }
 
 /// A pod's link name on the node: a link's name has at most 15 bytes, so it is the start of the uid's digits, which are
@@ -35,26 +39,18 @@ pub fn link_name(pod_uid: &str) -> String {
     LINK_PREFIX.chars().chain(digits).collect()
 }
 
-/// The node's own address among the pods': the first one.
-pub(crate) fn node_address(config: &DataplaneConfig) -> Result<Ipv4Addr, DataplaneError> {
-    match config.node_pods.network().address {
-        IpAddr::V4(network) => Ok(Ipv4Addr::from(u32::from(network).wrapping_add(1))),
-        IpAddr::V6(_) => Err(DataplaneError::Family(config.node_pods)),
-    }
-}
-
 /// The link with the node's pod address and the DNS address, and the routes by which the node's own packets to pods and
 /// services get that pod address as their source.
 pub(crate) fn ensure_node_link(
     netlink: &mut Netlink,
-    config: &DataplaneConfig,
+    config: &FamilyConfig,
 ) -> Result<(), DataplaneError> {
-    let own = node_address(config)?;
+    let own = config.node_address();
     netlink.add_dummy(NODE_LINK)?;
-    let link = index_of(netlink, NODE_LINK)?;
+    let link = find(netlink, NODE_LINK)?.index;
     netlink.set_up(link, true)?;
-    for address in [own, config.dns] {
-        netlink.add_address(link, Cidr::v4(address, 32))?;
+    for address in [own].into_iter().chain(config.dns) {
+        netlink.add_address(link, alone(address))?;
     }
     for destination in [config.services, config.cluster_pods] {
         netlink.replace_route(&route(destination.network(), None, link, Some(own)))?;
@@ -65,24 +61,27 @@ pub(crate) fn ensure_node_link(
 /// The further ranges of services that an earlier node has routed.
 pub(crate) fn routed_services(
     netlink: &mut Netlink,
-    config: &DataplaneConfig,
+    config: &FamilyConfig,
 ) -> Result<BTreeSet<Cidr>, DataplaneError> {
-    let link = index_of(netlink, NODE_LINK)?;
-    let known = [config.services.network(), config.cluster_pods.network()];
+    let link = find(netlink, NODE_LINK)?.index;
+    let known = [config.services, config.cluster_pods, LINK_LOCAL].map(Cidr::network);
     let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
-    let ranges = routes.map(|route| route.destination);
-    let is_more = |range: &Cidr| range.address.is_ipv4() && !known.contains(range);
-    Ok(ranges.filter(|range| range.prefix_length < 32 && is_more(range)).collect())
+    let is_more = |range: &Cidr| {
+        Family::of(range.address) == config.family()
+            && *range != alone(range.address)
+            && !known.contains(range)
+    };
+    Ok(routes.map(|route| route.destination).filter(is_more).collect())
 }
 
 /// Routes the node's own packets to further ranges of services as those to the config's, and no more those to ranges that have gone.
 pub(crate) fn route_services(
     netlink: &mut Netlink,
-    config: &DataplaneConfig,
+    config: &FamilyConfig,
     (before, after): (&BTreeSet<Cidr>, &BTreeSet<Cidr>),
 ) -> Result<(), DataplaneError> {
-    let own = node_address(config)?;
-    let link = index_of(netlink, NODE_LINK)?;
+    let own = config.node_address();
+    let link = find(netlink, NODE_LINK)?.index;
     for range in after {
         netlink.replace_route(&route(range.network(), None, link, Some(own)))?;
     }
@@ -92,18 +91,49 @@ pub(crate) fn route_services(
     Ok(())
 }
 
+/// `own` are the node's addresses, in the order of the pod's.
 pub(crate) fn attach(
     netlink: &mut Netlink,
-    config: &DataplaneConfig,
     pod: &PodLink<'_>,
+    own: &[IpAddr],
+    mtu_bytes: u32,
 ) -> Result<(), DataplaneError> {
-    let own = node_address(config)?;
-    netlink.add_veth(pod.name, POD_LINK, pod.namespace, config.mtu_bytes)?;
-    let link = index_of(netlink, pod.name)?;
-    netlink.set_up(link, true)?;
-    in_namespace(pod.name, pod.namespace, || configure_inside(own, pod.address))?;
-    set_mtu(netlink, pod.name, pod.namespace, config.mtu_bytes)?;
-    Ok(netlink.replace_route(&route(Cidr::v4(pod.address, 32), None, link, Some(own)))?)
+    netlink.add_veth(pod.name, POD_LINK, pod.namespace, mtu_bytes)?;
+    let outside = find(netlink, pod.name)?;
+    netlink.set_up(outside.index, true)?;
+    set_mtu(netlink, pod.name, pod.namespace, mtu_bytes)?;
+    let inside =
+        in_namespace(pod.name, pod.namespace, || configure_inside(pod.addresses, own, &outside))?;
+    for (&address, &own) in pod.addresses.iter().zip(own) {
+        match Family::of(address) {
+            Family::V4 => carry_loopback(pod.name)?,
+            Family::V6 => {
+                netlink.add_address(outside.index, LINK_LOCAL)?;
+                introduce(netlink, outside.index, address, &inside)?;
+            }
+        }
+        netlink.replace_route(&route(alone(address), None, outside.index, Some(own)))?;
+    }
+    Ok(())
+}
+
+/// Lets the node's own clients at 127.0.0.1 be led to the pod. The table keeps the pod from making use of that.
+fn carry_loopback(name: &str) -> Result<(), DataplaneError> {
+    let setting = format!("/proc/sys/net/ipv4/conf/{name}/route_localnet");
+    std::fs::write(&setting, "1").map_err(|error| DataplaneError::Setting(setting, error))
+}
+
+/// Tells a link at which address its other end is.
+fn introduce(
+    netlink: &mut Netlink,
+    link: u32,
+    address: IpAddr,
+    other: &Link,
+) -> Result<(), NetlinkError> {
+    let unknown =
+        || NetlinkError::Answer(format!("looking for the hardware address of {}", other.name));
+    let neighbour = Neighbour { address, mac: other.mac.ok_or_else(unknown)? };
+    netlink.replace_neighbour(link, NeighbourTable::Addresses, &neighbour)
 }
 
 /// Sets the largest packet of both ends of a pod's link, if it is another. The pod's end is first: a failure in between
@@ -114,56 +144,60 @@ pub(crate) fn set_mtu(
     namespace: BorrowedFd<'_>,
     mtu_bytes: u32,
 ) -> Result<bool, DataplaneError> {
-    let absent = || NetlinkError::Answer(format!("looking for the link {name}"));
-    let link = netlink.link(name)?.ok_or_else(absent)?;
+    let link = find(netlink, name)?;
     if link.mtu == mtu_bytes {
         return Ok(false);
     }
     in_namespace(name, namespace, || {
         let mut netlink = Netlink::open()?;
-        let link = index_of(&mut netlink, POD_LINK)?;
+        let link = find(&mut netlink, POD_LINK)?.index;
         netlink.set_mtu(link, mtu_bytes)
     })?;
     netlink.set_mtu(link.index, mtu_bytes)?;
     Ok(true)
 }
 
-fn index_of(netlink: &mut Netlink, name: &str) -> Result<u32, NetlinkError> {
-    let absent = || NetlinkError::Answer(format!("looking for the link {name}"));
-    Ok(netlink.link(name)?.ok_or_else(absent)?.index)
+fn find(netlink: &mut Netlink, name: &str) -> Result<Link, NetlinkError> {
+    netlink.link(name)?.ok_or_else(|| NetlinkError::Answer(format!("looking for the link {name}")))
 }
 
-fn route(
-    destination: Cidr,
-    gateway: Option<Ipv4Addr>,
-    link: u32,
-    source: Option<Ipv4Addr>,
-) -> Route {
-    Route {
-        destination,
-        gateway: gateway.map(IpAddr::V4),
-        link,
-        preferred_source: source.map(IpAddr::V4),
-        metric: 0,
-        onlink: false,
-    }
+fn route(destination: Cidr, gateway: Option<IpAddr>, link: u32, source: Option<IpAddr>) -> Route {
+    Route { destination, gateway, link, preferred_source: source, metric: 0, onlink: false }
 }
 
-fn configure_inside(node: Ipv4Addr, address: Ipv4Addr) -> Result<(), NetlinkError> {
+/// Returns the pod's end of the link.
+fn configure_inside(
+    addresses: &[IpAddr],
+    own: &[IpAddr],
+    outside: &Link,
+) -> Result<Link, NetlinkError> {
     let mut netlink = Netlink::open()?;
-    let link = index_of(&mut netlink, POD_LINK)?;
-    netlink.add_address(link, Cidr::v4(address, 32))?;
-    netlink.set_up(link, true)?;
-    netlink.replace_route(&route(Cidr::v4(node, 32), None, link, None))?;
-    netlink.replace_route(&route(Cidr::v4(Ipv4Addr::UNSPECIFIED, 0), Some(node), link, None))
+    let link = find(&mut netlink, POD_LINK)?;
+    netlink.set_up(link.index, true)?;
+    for (&address, &node) in addresses.iter().zip(own) {
+        netlink.add_address(link.index, alone(address))?;
+        let family = Family::of(address);
+        let gateway = match family {
+            Family::V4 => {
+                netlink.replace_route(&route(alone(node), None, link.index, None))?;
+                node
+            }
+            Family::V6 => {
+                introduce(&mut netlink, link.index, IPV6_GATEWAY, outside)?;
+                IPV6_GATEWAY
+            }
+        };
+        netlink.replace_route(&route(family.everything(), Some(gateway), link.index, None))?;
+    }
+    Ok(link)
 }
 
 /// Runs `work` on a thread of its own inside the pod's namespace: a thread's namespace cannot be lent.
-fn in_namespace(
+fn in_namespace<T: Send>(
     name: &str,
     namespace: BorrowedFd<'_>,
-    work: impl FnOnce() -> Result<(), NetlinkError> + Send,
-) -> Result<(), DataplaneError> {
+    work: impl FnOnce() -> Result<T, NetlinkError> + Send,
+) -> Result<T, DataplaneError> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     let entered = std::thread::scope(|scope| {
         let thread = scope.spawn(|| {

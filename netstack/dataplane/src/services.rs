@@ -1,10 +1,12 @@
-//! What the kernel should do with connections to services: a table, and the difference between two of them.
+//! What the kernel should do with connections to services: a table with a row for every address and port.
 //!
-//! Pure. The table is a view that the node computes from Services and EndpointSlices; [`changes`] says what must be told to
-//! the kernel when it turns into another one, and nothing else.
+//! The table is a view that the node computes from Services, EndpointSlices and pods' host ports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use podium_link::Cidr;
 
 /// A transport protocol that services have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,8 +40,8 @@ impl Protocol {
 /// What clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceAddress {
-    /// The cluster IP, or an address of this node.
-    pub address: Ipv4Addr,
+    /// A cluster IP, an external address, or one of this node.
+    pub address: IpAddr,
     /// The protocol.
     pub protocol: Protocol,
     /// The service's port there.
@@ -50,106 +52,45 @@ pub struct ServiceAddress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     /// A pod's, or a node's, address.
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     /// The port there.
     pub port: u16,
 }
 
-/// All services of the cluster. One without endpoints is refused by the kernel, so it may be left out.
-pub type ServiceTable = BTreeMap<ServiceAddress, BTreeSet<Endpoint>>;
-
-/// One thing to tell the kernel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// A service gets its first endpoints.
-    Add(ServiceAddress, BTreeSet<Endpoint>),
-    /// A service gets other endpoints.
-    Replace(ServiceAddress, BTreeSet<Endpoint>),
-    /// A service loses its last endpoint, or is gone.
-    Remove(ServiceAddress),
+/// What becomes of new connections to one [`ServiceAddress`]. Endpoints and ranges of the other family do not count.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceRow {
+    /// Each gets an equal share. Without any, clients are refused.
+    pub endpoints: BTreeSet<Endpoint>,
+    /// In their place for clients that are neither a pod of the cluster nor this node. Without any, those get no answer: their next
+    /// try may come to another node.
+    pub outside: Option<BTreeSet<Endpoint>>,
+    /// For how long after its last connection began a client stays with its endpoint; whole seconds count.
+    pub affinity: Option<Duration>,
+    /// The only clients that get an answer.
+    pub sources: Option<BTreeSet<Cidr>>,
 }
 
-/// What turns `programmed` into `desired`. Removals come first, then the rest in the table's order.
-#[must_use]
-pub fn changes(programmed: &ServiceTable, desired: &ServiceTable) -> Vec<Change> {
-    let has_endpoints = |table: &ServiceTable, service: &ServiceAddress| {
-        table.get(service).is_some_and(|all| !all.is_empty())
-    };
-    let gone = programmed
-        .keys()
-        .filter(|service| !has_endpoints(desired, service))
-        .map(|it| Change::Remove(*it));
-    let rest = desired.iter().filter(|(_, endpoints)| !endpoints.is_empty()).filter_map(
-        |(service, endpoints)| match programmed.get(service) {
-            None => Some(Change::Add(*service, endpoints.clone())),
-            Some(had) if had != endpoints => Some(Change::Replace(*service, endpoints.clone())),
-            Some(_) => None,
-        },
-    );
-    gone.chain(rest).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn service(last: u8) -> ServiceAddress {
-        ServiceAddress {
-            address: Ipv4Addr::new(10, 96, 0, last),
-            protocol: Protocol::Tcp,
-            port: 80,
-        }
+impl ServiceRow {
+    /// Everywhere it leads anybody.
+    pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.iter().chain(self.outside.iter().flatten())
     }
 
-    fn endpoint(last: u8) -> Endpoint {
-        Endpoint { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
-    }
-
-    fn tables() -> impl Strategy<Value = ServiceTable> {
-        prop::collection::btree_map(0u8..6, prop::collection::btree_set(0u8..4, 0..4), 0..6)
-            .prop_map(|table| {
-                let endpoints = |all: BTreeSet<u8>| all.into_iter().map(endpoint).collect();
-                table.into_iter().map(|(last, all)| (service(last), endpoints(all))).collect()
-            })
-    }
-
-    fn apply(programmed: &mut ServiceTable, changes: Vec<Change>) {
-        for change in changes {
-            match change {
-                Change::Add(service, endpoints) => {
-                    assert_eq!(programmed.insert(service, endpoints), None);
-                }
-                Change::Replace(service, endpoints) => {
-                    assert!(programmed.insert(service, endpoints).is_some());
-                }
-                Change::Remove(service) => assert!(programmed.remove(&service).is_some()),
-            }
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn changes_lead_to_the_desired_table_and_then_there_are_none(from in tables(), to in tables()) {
-            let mut programmed = ServiceTable::new();
-            apply(&mut programmed, changes(&ServiceTable::new(), &from));
-            let second = changes(&programmed, &to);
-            apply(&mut programmed, second);
-            let served: ServiceTable = to.iter().filter(|(_, all)| !all.is_empty()).map(|(a, b)| (*a, b.clone())).collect();
-            prop_assert_eq!(&programmed, &served);
-            prop_assert_eq!(changes(&programmed, &to), Vec::new());
-        }
-    }
-
-    #[test]
-    fn an_unchanged_service_is_not_touched() {
-        let table = |last| {
-            ServiceTable::from([
-                (service(1), BTreeSet::from([endpoint(1)])),
-                (service(2), BTreeSet::from([endpoint(last)])),
-            ])
-        };
-        let expected = vec![Change::Replace(service(2), BTreeSet::from([endpoint(3)]))];
-        assert_eq!(changes(&table(2), &table(3)), expected);
+    pub(crate) fn leads_to(&self, endpoint: &Endpoint) -> bool {
+        self.endpoints.contains(endpoint)
+            || self.outside.as_ref().is_some_and(|all| all.contains(endpoint))
     }
 }
+
+impl FromIterator<Endpoint> for ServiceRow {
+    fn from_iter<T: IntoIterator<Item = Endpoint>>(endpoints: T) -> Self {
+        Self { endpoints: endpoints.into_iter().collect(), ..Self::default() }
+    }
+}
+
+/// All services, of both families.
+pub type ServiceTable = BTreeMap<ServiceAddress, ServiceRow>;
+
+/// Rows as they are from now on; `None` for those that go. Whatever is not named stays.
+pub type ServiceChanges = BTreeMap<ServiceAddress, Option<ServiceRow>>;

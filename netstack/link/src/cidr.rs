@@ -69,6 +69,18 @@ impl Cidr {
     pub fn overlaps(self, other: Self) -> bool {
         self.contains(other.network().address) || other.contains(self.network().address)
     }
+
+    /// What an IPv4 address or network is called in this IPv6 network: its 32 bits are the last ones, as in RFC 6052. Nothing if
+    /// the families are others, or there is no room for them.
+    pub fn twin(self, of: Self) -> Option<Self> {
+        match (self.network().address, of.address) {
+            (IpAddr::V6(network), IpAddr::V4(address)) if self.prefix_length <= 96 => {
+                let twin = Ipv6Addr::from_bits(network.to_bits() | u128::from(address.to_bits()));
+                Some(Self::new(twin.into(), 96 + of.prefix_length))
+            }
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Cidr {
@@ -116,6 +128,15 @@ mod tests {
         assert!(cidr("10.96.0.0/16").overlaps(cidr("10.0.0.0/8")));
         assert!(!cidr("10.244.0.0/16").overlaps(cidr("10.96.0.0/16")));
         assert!(!cidr("0.0.0.0/0").overlaps(cidr("::/0")));
+    }
+
+    #[test]
+    fn a_twin_ends_with_the_bits_of_ipv4() {
+        let twin = |range: &str, of: &str| cidr(range).twin(cidr(of));
+        assert_eq!(twin("fd00:1::/64", "10.244.1.0/24"), Some(cidr("fd00:1::af4:100/120")));
+        assert_eq!(twin("fd00:1::/96", "10.244.1.5/32"), Some(cidr("fd00:1::af4:105/128")));
+        assert_eq!(twin("fd00:1::/97", "10.244.1.5/32"), None);
+        assert_eq!(twin("10.0.0.0/8", "10.244.1.5/32"), None);
     }
 
     #[test]

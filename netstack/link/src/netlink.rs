@@ -3,7 +3,7 @@
 //! A socket belongs to the network namespace it was opened in, so a client opened inside a pod's namespace keeps
 //! speaking about that namespace. Changes are idempotent: adding what is there and removing what is not are no errors.
 //! What only networks of several nodes need (tunnels, static neighbours) is in `netlink/overlay.rs`, bonds and VLANs in
-//! `netlink/stacked.rs`.
+//! `netlink/stacked.rs`, addresses that routers advertise in `netlink/advertised.rs`.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,7 +14,9 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader,
     NetlinkMessage, NetlinkPayload,
 };
-use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
+};
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
@@ -27,10 +29,13 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
 use crate::Cidr;
 
+mod advertised;
 mod overlay;
+mod proxy;
 mod stacked;
 
 pub use overlay::{Neighbour, NeighbourTable, Vxlan};
+pub use proxy::OnLink;
 pub use stacked::BondMode;
 
 const EEXIST: i32 = 17;
@@ -40,6 +45,8 @@ const ESRCH: i32 = 3;
 const EADDRNOTAVAIL: i32 = 99;
 /// rtnetlink's multicast group for changes of links (RTNLGRP_LINK).
 const GROUP_LINK: u32 = 1;
+/// What the kernel gives an IPv6 route that has no metric (`IP6_RT_PRIO_USER`).
+const USUAL_IPV6_METRIC: u32 = 1024;
 
 /// Why the kernel did not do what was asked.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +106,7 @@ pub struct Route {
     pub link: u32,
     /// The address to send from.
     pub preferred_source: Option<IpAddr>,
-    /// Lower wins.
+    /// Lower wins; 0 is the family's usual one.
     pub metric: u32,
     /// The router is at the link's other end although no address of the link says so.
     pub onlink: bool,
@@ -235,7 +242,7 @@ impl Netlink {
         Ok(answers.into_iter().filter_map(|answer| address(&answer, index)).collect())
     }
 
-    /// Gives a link an address.
+    /// Gives a link an address, which can be used at once: the link is not asked whether somebody else has it.
     ///
     /// # Errors
     /// [`NetlinkError`].
@@ -487,6 +494,9 @@ fn address_message(index: u32, address: Cidr) -> AddressMessage {
     message.header.prefix_len = address.prefix_length;
     message.header.family = family(address.address);
     message.header.scope = AddressScope::Universe;
+    if address.address.is_ipv6() {
+        message.header.flags = AddressHeaderFlags::Nodad;
+    }
     message.attributes.push(AddressAttribute::Local(address.address));
     message.attributes.push(AddressAttribute::Address(address.address));
     message
@@ -524,6 +534,7 @@ fn route(message: &RouteNetlinkMessage) -> Option<Route> {
             RouteAttribute::Gateway(address) => found.gateway = ip(address),
             RouteAttribute::PrefSource(address) => found.preferred_source = ip(address),
             RouteAttribute::Oif(index) => found.link = *index,
+            RouteAttribute::Priority(USUAL_IPV6_METRIC) if any.is_ipv6() => {}
             RouteAttribute::Priority(metric) => found.metric = *metric,
             _ => {}
         }

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 
-use crate::MacAddress;
+use crate::{MacAddress, router};
 
 /// Long enough that a rig never sees it end.
 const LEASE_SECONDS: u32 = 3600;
@@ -33,6 +33,8 @@ pub struct Lease {
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) gateway: Ipv4Addr,
+    /// Whether there are several subnets. On a single one the gateway is what machines take for their router.
+    is_routed: bool,
     leases: Vec<Lease>,
     /// Those before the last change: whoever renews one keeps it.
     former: Vec<Lease>,
@@ -40,8 +42,8 @@ pub(crate) struct Server {
 
 impl Server {
     /// A server on the gateway's address, which is also the one of the name server and the time server.
-    pub(crate) fn new(gateway: Ipv4Addr, leases: Vec<Lease>) -> Self {
-        Self { gateway, leases, former: Vec::new() }
+    pub(crate) fn new(gateway: Ipv4Addr, is_routed: bool, leases: Vec<Lease>) -> Self {
+        Self { gateway, is_routed, leases, former: Vec::new() }
     }
 
     pub(crate) fn leases(&self) -> &[Lease] {
@@ -98,6 +100,7 @@ impl Server {
         message_type: DhcpMessageType,
     ) -> DhcpRepr<'a> {
         let granted = message_type != DhcpMessageType::Nak;
+        let router = if self.is_routed { router::beside(lease.address) } else { self.gateway };
         let mut reply = DhcpRepr {
             message_type,
             transaction_id: request.transaction_id,
@@ -106,7 +109,7 @@ impl Server {
             client_ip: Ipv4Addr::UNSPECIFIED,
             your_ip: if granted { lease.address } else { Ipv4Addr::UNSPECIFIED },
             server_ip: self.gateway,
-            router: granted.then_some(self.gateway),
+            router: granted.then_some(router),
             subnet_mask: granted.then_some(Ipv4Addr::new(255, 255, 255, 0)),
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: true,
@@ -144,7 +147,7 @@ mod tests {
 
     fn server() -> Server {
         let lease = Lease { mac: MacAddress::of_vm(1), address: ADDRESS, name: "n2".to_owned() };
-        Server::new(GATEWAY, vec![lease])
+        Server::new(GATEWAY, false, vec![lease])
     }
 
     fn ask(

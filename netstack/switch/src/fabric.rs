@@ -3,12 +3,14 @@
 //! Pure: frames and time in, frames out; the caller moves the bytes. What a link does to a frame is [`link`]'s.
 //!
 //! Every directed pair of ports is a link of its own, for unicast and for the copies of a flooded frame alike, so machines can
-//! be cut off from each other pair by pair: A may see B and B see C while A does not see C.
+//! be cut off from each other pair by pair: A may see B and B see C while A does not see C. That holds across the
+//! [`Router`] too, which is no port: a frame that it passes on crosses the link between its two ends.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::MacAddress;
+use crate::router::{Output, Router};
 
 mod link;
 
@@ -22,7 +24,7 @@ pub struct PortId(pub usize);
 /// A frame that leaves the switch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The port that it came in by.
+    /// The port that it came in by; for what the router itself says, the one that it leaves by.
     pub from: PortId,
     /// The port that it leaves by.
     pub to: PortId,
@@ -42,6 +44,7 @@ pub struct Fabric {
     links: BTreeMap<(PortId, PortId), Link>,
     late: BTreeMap<(Duration, u64), Delivery>,
     sequence: u64,
+    router: Option<Router>,
 }
 
 impl Fabric {
@@ -55,7 +58,14 @@ impl Fabric {
             links: BTreeMap::new(),
             late: BTreeMap::new(),
             sequence: 0,
+            router: None,
         }
+    }
+
+    /// The same with a router, which knows the subnet of each port.
+    #[must_use]
+    pub fn with(self, router: Option<Router>) -> Self {
+        Self { router, ..self }
     }
 
     /// Sets what happens to frames from one port to another, in that direction only. Frames that a link delays are in it, and
@@ -77,19 +87,29 @@ impl Fabric {
         if known && !is_group(source) {
             self.learned.insert(source, from);
         }
-        match self.learned.get(&destination).filter(|_| !is_group(destination)) {
-            Some(&to) if to != from => self.cross(now, from, to, frame, out),
-            Some(_) => {}
-            None => {
-                for to in (0..self.ports).map(PortId).filter(|to| *to != from) {
-                    self.cross(now, from, to, frame, out);
-                }
+        let routed = self.router.as_mut().map(|router| router.receive(now, from, frame));
+        for output in routed.unwrap_or_default() {
+            match output {
+                Output::Own(to, frame) => out.push(Delivery { from: to, to, frame }),
+                Output::Passed(to, frame) => self.cross(now, from, to, &frame, out),
+            }
+        }
+        let ports = match self.learned.get(&destination).filter(|_| !is_group(destination)) {
+            Some(to) => to.0..to.0 + 1,
+            None if destination == Router::CARD => return,
+            None => 0..self.ports,
+        };
+        for to in ports.map(PortId).filter(|to| *to != from) {
+            if self.router.as_ref().is_none_or(|router| router.lets_hear(from, to, frame)) {
+                self.cross(now, from, to, frame, out);
             }
         }
     }
 
-    /// Puts the frames whose delay has passed into `out`, earliest first.
+    /// Puts the frames whose delay has passed into `out`, earliest first, and what the router says unasked.
     pub fn release(&mut self, now: Duration, out: &mut Vec<Delivery>) {
+        let advertised = self.router.iter_mut().flat_map(|router| router.advertise(now));
+        out.extend(advertised.map(|(to, frame)| Delivery { from: to, to, frame }));
         while let Some(entry) = self.late.first_entry() {
             if entry.key().0 > now {
                 break;
@@ -101,7 +121,8 @@ impl Fabric {
     /// When [`Fabric::release`] has something to do next.
     #[must_use]
     pub fn next_release(&self) -> Option<Duration> {
-        self.late.first_key_value().map(|((due, _), _)| *due)
+        let late = self.late.first_key_value().map(|((due, _), _)| *due);
+        late.into_iter().chain(self.router.as_ref().and_then(Router::next_advertisement)).min()
     }
 
     fn cross(

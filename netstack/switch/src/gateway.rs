@@ -17,7 +17,7 @@ use smoltcp::wire::{EthernetAddress, IpAddress, IpCidr, IpEndpoint, IpListenEndp
 use crate::flow::Flow;
 use crate::gateway::wire::Wire;
 use crate::names::{self, Answer};
-use crate::{MacAddress, OutsidePort, SwitchConfig, dhcp, sntp};
+use crate::{MacAddress, OutsidePort, SwitchConfig, dhcp, router, sntp};
 
 mod wire;
 
@@ -121,6 +121,11 @@ impl Gateway {
                 .push(IpCidr::new(IpAddress::Ipv4(config.gateway), 24))
                 .expect("an empty list takes one address");
         });
+        let is_routed = router::has_subnets(config);
+        if is_routed {
+            let routes = interface.routes_mut();
+            routes.add_default_ipv4_route(router::beside(config.gateway)).expect("the first route");
+        }
         let mut sockets = SocketSet::new(Vec::new());
         let dhcp_socket = sockets.add(udp_socket(67));
         let dns_socket = sockets.add(udp_socket(53));
@@ -143,7 +148,7 @@ impl Gateway {
             outside: outside.collect(),
             sockets,
             wire,
-            dhcp: dhcp::Server::new(config.gateway, leases),
+            dhcp: dhcp::Server::new(config.gateway, is_routed, leases),
             dhcp_socket,
             names: config.names.clone(),
             dns_socket,
@@ -202,7 +207,10 @@ impl Gateway {
     }
 
     /// A frame that the fabric brings.
-    pub(crate) fn receive(&mut self, frame: Vec<u8>) {
+    pub(crate) fn receive(&mut self, mut frame: Vec<u8>) {
+        if let Some(own) = self.interface.ipv4_addr() {
+            wire::heed_gratuitous_arp(&mut frame, own);
+        }
         self.wire.arriving.push_back(frame);
     }
 

@@ -3,7 +3,7 @@
 //! Every VM's network card is a pair of unix datagram sockets, one Ethernet frame per datagram, so no root, no bridge and no
 //! tap device are needed, and a VM or the switch may restart without the other noticing more than lost frames. One thread
 //! runs everything: [`fabric`] decides where a frame goes (and which link condition it meets), [`capture`] keeps what passed,
-//! [`gateway`] is the one host on the LAN that is not a VM. The gateway leases addresses, answers names, tells the time, gives
+//! [`router`] joins subnets, translates addresses and advertises IPv6, [`gateway`] is the one host on the LAN that is not a VM. The gateway leases addresses, answers names, tells the time, gives
 //! the VMs access to host ports that the rig names, and gives the host access to the VMs' ports on 127.0.0.1.
 //!
 //! Deliberately elsewhere: starting QEMU (`podium-qemu-tests`), and any packet of a pod on a real machine: the kernel moves
@@ -19,12 +19,14 @@ mod flow;
 pub mod gateway;
 mod names;
 mod port;
+pub mod router;
 mod run;
 mod sntp;
 
 pub use capture::{Capture, Captured};
 pub use dhcp::Lease;
 pub use fabric::{LinkCondition, PortId};
+pub use router::Routing;
 pub use run::{Counters, Switch, SwitchError};
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -55,7 +57,7 @@ impl std::fmt::Display for MacAddress {
 pub struct PortConfig {
     /// The card's address; frames are switched by what a port really sends, this names the lease.
     pub mac: MacAddress,
-    /// The address that DHCP leases to `mac`.
+    /// The address that DHCP leases to `mac`. Its /24 is the subnet that the port is on.
     pub address: Ipv4Addr,
     /// The name that DHCP gives to `mac`: a DNS label.
     pub name: String,
@@ -74,13 +76,15 @@ pub struct OutsidePort {
     pub target: SocketAddr,
 }
 
-/// What a switch is made from. The LAN is a /24.
+/// What a switch is made from. Its subnets are /24 of the gateway's /16.
 #[derive(Clone, Debug)]
 pub struct SwitchConfig {
     /// The gateway's address; its /24 is the LAN.
     pub gateway: Ipv4Addr,
     /// One entry per VM.
     pub ports: Vec<PortConfig>,
+    /// What the router does, beside joining the ports' subnets.
+    pub routing: Routing,
     /// What the VMs may reach on the host.
     pub outside: Vec<OutsidePort>,
     /// Names that the gateway's DNS answers, lower case, without a trailing dot.

@@ -16,6 +16,7 @@ use crate::dhcp::Lease;
 use crate::fabric::{Delivery, Fabric, LinkCondition, PortId};
 use crate::gateway::Gateway;
 use crate::port::Port;
+use crate::router::Router;
 use crate::{MacAddress, PortConfig, SwitchConfig};
 
 /// The largest datagram that QEMU sends: a full-sized frame of a card with offloads on.
@@ -87,7 +88,7 @@ impl Switch {
         let counters = Arc::new(Counters::default());
         let gateway_port = PortId(ports.len());
         let mut worker = Worker {
-            fabric: Fabric::new(ports.len() + 1, config.seed),
+            fabric: Fabric::new(ports.len() + 1, config.seed).with(Router::of(config)),
             ports,
             gateway,
             gateway_port,

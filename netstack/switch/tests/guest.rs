@@ -93,6 +93,7 @@ impl Guest {
         let switch = Switch::start(&SwitchConfig {
             gateway: GATEWAY,
             ports: vec![port],
+            routing: podium_switch::Routing::default(),
             outside,
             names: vec![("registry.test".to_owned(), GATEWAY)],
             upstream: None,

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use podium_pod::{Instance, NodePods};
+use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kind::resources;
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use thiserror::Error;
 use tokio::net::TcpStream;
@@ -86,6 +88,11 @@ impl Agent {
         })?;
         let (tell, news) = mpsc::unbounded_channel();
         let host = Arc::new(Host::new(config, env, capacity, tell));
+        host.claims.open().map_err(|source| AgentError::Folder {
+            action: "wait for drivers in",
+            path: host.config.kubelet_dir.clone(),
+            source,
+        })?;
         let pods = Pods::start(Arc::clone(&host));
         tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
@@ -112,9 +119,13 @@ impl Agent {
             Change::ConfigMap { namespace, name } => self.pods.decide(|node, now, out| {
                 node.refresh(now, &namespace, |known| known.config_maps.contains(&name), out);
             }),
-            Change::Secret { namespace, name } => self.pods.decide(|node, now, out| {
-                node.refresh(now, &namespace, |known| known.secrets.contains(&name), out);
-            }),
+            Change::Secret { namespace, name } => {
+                self.pods.decide(|node, now, out| {
+                    node.refresh(now, &namespace, |known| known.secrets.contains(&name), out);
+                });
+                self.host.claims.notice(&ObjectKey::new(resources::SECRETS, namespace, name));
+            }
+            Change::Storage(key) => self.host.claims.notice(&key),
             Change::TrustBundles => self.pods.decide(NodePods::refresh_trust),
         }
     }
@@ -124,6 +135,8 @@ impl Agent {
         let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(found) = &found {
             self.reconcile_network(&pods, found).await;
+            // A pod has its folder before it asks for a volume, and until it has given all back.
+            self.host.claims.take_over(|uid| found.contains_key(uid));
         }
         self.pods.list(pods, found.unwrap_or_default());
     }
@@ -142,6 +155,7 @@ impl Agent {
     pub async fn shutdown(&self, limit: Duration) -> usize {
         const SLACK: Duration = Duration::from_secs(10);
         self.pods.decide(|node, now, out| node.stop(now, limit, out));
+        self.host.claims.stop();
         let restless = self.pods.rest(limit + SLACK).await;
         for pod in &restless {
             tracing::warn!(%pod, "the pod did not stop in time");
@@ -162,6 +176,13 @@ impl Agent {
         self.host.disk_is_short()
     }
 
+    /// Says which addresses the node has now: at most one of each family, the primary first.
+    pub fn move_to(&self, addresses: Vec<std::net::IpAddr>) {
+        if self.host.addresses.send_replace(addresses.clone()) != addresses {
+            self.pods.decide(|node, now, out| node.move_to(now, addresses, out));
+        }
+    }
+
     /// What the node and its pods use.
     ///
     /// # Errors
@@ -170,13 +191,19 @@ impl Agent {
         Ok(Arc::clone(&self.gauge).summary(depth).await?)
     }
 
+    /// The pods that hold something of the node.
+    #[must_use]
+    pub fn residents(&self) -> Vec<crate::PodRef> {
+        self.pods.residents().into_iter().map(|(name, _)| name).collect()
+    }
+
     /// What it was started with.
     #[must_use]
     pub fn config(&self) -> &AgentConfig {
         &self.host.config
     }
 
-    /// What runs here, for metrics. Blocks for microseconds for each pod.
+    /// What runs here, for metrics. Blocks for microseconds for each pod, and for a second at most for drivers of volumes.
     #[must_use]
     pub fn census(&self) -> Census {
         self.gauge.census()

@@ -35,6 +35,8 @@ pub struct AgentConfig {
     pub run_dir: PathBuf,
     /// Pods' folders that stay: records, volumes, what containers write.
     pub state_dir: PathBuf,
+    /// Where CSI drivers register, and where the volumes of claims are mounted. Their manifests know it by kubelet's name.
+    pub kubelet_dir: PathBuf,
     /// Pods' logs.
     pub log_dir: PathBuf,
     /// Where cgroup2 is mounted.
@@ -74,6 +76,7 @@ impl AgentConfig {
             shim: PathBuf::from("/shim"),
             run_dir: PathBuf::from("/run/podium/pods"),
             state_dir: PathBuf::from("/var/lib/podium/pods"),
+            kubelet_dir: PathBuf::from("/var/lib/kubelet"),
             log_dir: PathBuf::from("/var/log/pods"),
             cgroup_root: PathBuf::from("/sys/fs/cgroup"),
             cgroup_parent: "/podium/pods".to_owned(),

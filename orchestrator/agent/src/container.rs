@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use podium_pod::{Instance, QosClass, qos_class};
 use podium_shim_protocol::{
-    Capabilities, ContainerConfig, LogLimits, Mount, PodConfig, Propagation, Resources, RunAs,
-    Seccomp, Security, Stdio, cpu_quota, cpu_weight,
+    Capabilities, ContainerConfig, Device, LogLimits, Mount, PodConfig, Propagation, Resources,
+    RunAs, Seccomp, Security, Stdio, cpu_quota, cpu_weight,
 };
 use podium_types::k8s::api::core::v1::{
-    Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext, VolumeMount,
+    Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext, VolumeDevice, VolumeMount,
 };
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::object::list_at;
@@ -131,7 +131,9 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
     let context = container.security_context.as_ref();
     let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let mounts = mounts(config, pod, container, &paths, &environment, volumes)?;
+    let mut mounts = mounts(config, pod, container, &paths, &environment, volumes)?;
+    let devices = devices(container, volumes)?;
+    mounts.extend(devices.iter().filter_map(device_mount));
     let working_dir = container.working_dir.clone().filter(|dir| !dir.is_empty());
     Ok(ContainerConfig {
         id: instance.id(),
@@ -154,6 +156,7 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
         },
         log_path: log_path(instance),
         pid_namespace_of: None,
+        devices,
     })
 }
 
@@ -198,6 +201,12 @@ fn volume_mount(
     let volume = volumes
         .get(&mount.name)
         .ok_or_else(|| format!("cannot find volume \"{}\" to mount", mount.name))?;
+    if volume.block {
+        let name = &mount.name;
+        return Err(format!(
+            "volume {name} has volumeMode Block, but is specified in volumeMounts"
+        ));
+    }
     let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => Some(path.clone()),
         (_, Some(expression)) if !expression.is_empty() => {
@@ -218,6 +227,26 @@ fn volume_mount(
             Some(_) | None => Propagation::Private,
         },
     })
+}
+
+fn devices(
+    container: &Container,
+    volumes: &volumes::PublishedVolumes,
+) -> Result<Vec<Device>, String> {
+    let device = |VolumeDevice { name, device_path }: &VolumeDevice| {
+        let volume = volumes.get(name).filter(|volume| volume.block).ok_or_else(|| {
+            format!("volume {name} has not volumeMode Block, but is specified in volumeDevices")
+        })?;
+        let source = volume.path.to_string_lossy().into_owned();
+        Ok(Device { source, destination: absolute(device_path), read_only: volume.read_only })
+    };
+    container.volume_devices.iter().flatten().map(device).collect()
+}
+
+/// What brings a device to a place where the shim makes none.
+fn device_mount(device: &Device) -> Option<Mount> {
+    let is_made = Path::new(&device.destination).starts_with("/dev");
+    (!is_made).then(|| file_mount(Path::new(&device.source), device.destination.clone()))
 }
 
 fn file_mount(source: &Path, destination: String) -> Mount {
@@ -412,7 +441,7 @@ mod tests {
         };
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let read_only = volumes.into_iter().any(|volume| volume.secret.is_some());
-        let volume = Published { path: PathBuf::from("/vol/v"), read_only, layers: Vec::new() };
+        let volume = Published { path: PathBuf::from("/vol/v"), read_only, ..Published::default() };
         container_config(ContainerInputs {
             config: &config(),
             pod: &pod,

@@ -7,9 +7,11 @@ use jiff::Timestamp;
 use podium_pod::eviction::Evictions;
 use podium_telemetry::Histogram;
 use podium_types::Now;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::certificates::Certificates;
+use crate::claims::driver::BuiltInDrivers;
+use crate::claims::{Claims, StorageApi};
 use crate::config::AgentConfig;
 use crate::fields::FieldFacts;
 use crate::interface::{
@@ -37,6 +39,10 @@ pub struct AgentEnv {
     pub tokens: Arc<dyn TokenSource>,
     /// Certificates of the pods' own.
     pub certificates: Arc<dyn CertificateSource>,
+    /// Claims, their volumes, and what the node says of them.
+    pub storage: Arc<dyn StorageApi>,
+    /// The drivers of volumes that are part of the node.
+    pub drivers: BuiltInDrivers,
     /// Starts shims; [`crate::ProcessLauncher`] is the one that ships.
     pub launcher: Arc<dyn ShimLauncher>,
 }
@@ -44,9 +50,12 @@ pub struct AgentEnv {
 /// What all pods' tasks share.
 pub(crate) struct Host {
     pub(crate) config: AgentConfig,
+    /// The node's addresses now; the config has those of the start.
+    pub(crate) addresses: watch::Sender<Vec<std::net::IpAddr>>,
     pub(crate) env: AgentEnv,
     pub(crate) capacity: Capacity,
     pub(crate) volumes: Volumes,
+    pub(crate) claims: Arc<Claims>,
     pub(crate) tokens: Arc<Tokens>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) starts: Semaphore,
@@ -58,13 +67,14 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// `news` takes the uids of pods whose certificates have changed.
+    /// `news` takes the uids of pods whose certificates have changed, or whose claims have come.
     pub(crate) fn new(
         config: AgentConfig,
         env: AgentEnv,
         capacity: Capacity,
         news: mpsc::UnboundedSender<String>,
     ) -> Self {
+        let claims = Claims::new(&config, env.clone(), news.clone());
         let (source, events) = (Arc::clone(&env.certificates), Arc::clone(&env.events));
         let certificates = Arc::new(Certificates::new(source, events, news));
         let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
@@ -72,8 +82,10 @@ impl Host {
             starts: Semaphore::new(config.starts_at_once.max(1)),
             pulls: Semaphore::new(config.pulls_at_once.max(1)),
             volumes: Volumes::new(&env.objects, &tokens, &certificates),
+            claims,
             tokens,
             certificates,
+            addresses: watch::Sender::new(config.host_addresses.clone()),
             evictions: Mutex::default(),
             pod_starts: Mutex::default(),
             origin: Instant::now(),
@@ -97,7 +109,7 @@ impl Host {
     pub(crate) fn field_facts(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldFacts {
         FieldFacts {
             node_name: self.config.node_name.clone(),
-            host_addresses: self.config.host_addresses.clone(),
+            host_addresses: self.addresses.borrow().clone(),
             pod_addresses,
             allocatable: (
                 i64::try_from(self.capacity.allocatable_cpu_milli(&self.config))

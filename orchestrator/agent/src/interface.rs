@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use podium_pod::Occurrence;
+use podium_types::ObjectKey;
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{
     ConfigMap, Pod, PodCertificateProjection, PodStatus, Secret,
@@ -78,6 +79,8 @@ pub enum Change {
     },
     /// Some ClusterTrustBundles are new, changed or gone.
     TrustBundles,
+    /// A claim, a volume, a VolumeAttachment, a CSIDriver or this node's Node is new, changed or gone.
+    Storage(ObjectKey),
 }
 
 /// A Service as containers learn of it by environment variables.

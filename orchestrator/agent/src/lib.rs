@@ -14,12 +14,13 @@
 //! - Effects that build or take down one pod run one after the other; effects of different pods run side by side,
 //!   within the bounds of [`AgentConfig`].
 //! - A pod whose shim died is killed whole before anything of it is started again.
-//! - Nothing is removed across a mount (`removal`), and nothing is mounted that is not on record (`volumes`).
+//! - Nothing is removed across a mount (`removal`), and nothing is mounted that is not on record (`volumes`, `claims`).
 
 mod adopt;
 mod agent;
 mod certificates;
 mod cgroup;
+mod claims;
 mod config;
 mod container;
 mod disk;
@@ -28,6 +29,7 @@ mod env;
 mod evictions;
 mod exec;
 mod fields;
+mod grpc;
 mod hooks;
 mod host;
 mod http;
@@ -54,6 +56,13 @@ mod users;
 mod volumes;
 
 pub use agent::{Agent, AgentError};
+pub use claims::bind::{bind_mount, is_mount_point, unmount_all};
+pub use claims::driver::{
+    Access, Amounts, BuiltInDrivers, DriverError, NodeVolume, Place, Publication, VolumeDriver,
+    VolumeUsage,
+};
+pub use claims::usage::PodVolumeUsage;
+pub use claims::{StorageApi, StorageError};
 pub use config::{AgentConfig, Reserved};
 pub use host::AgentEnv;
 pub use interface::{

@@ -30,12 +30,24 @@ struct Entry {
     id: u64,
     /// The mount on which this one stands.
     parent: u64,
+    /// Those of the mount, not of its file system: `ro,nosuid`.
+    options: String,
     mount: Mount,
 }
 
 /// Whether it is mounted now.
 pub(crate) fn is_mounted(mount: &Mount) -> io::Result<bool> {
     Ok(table()?.iter().any(|entry| entry.mount == *mount))
+}
+
+/// The options of what was last mounted at a path, if anything is. That is not looked at: its server may be gone.
+pub(crate) fn options_at(path: &Path) -> io::Result<Option<String>> {
+    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+    let path = match folder.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        folder => folder?.join(name),
+    };
+    Ok(table()?.into_iter().rfind(|entry| entry.mount.path == path).map(|entry| entry.options))
 }
 
 /// Everything that is mounted on a folder or below it.
@@ -85,10 +97,11 @@ fn parse(line: &[u8]) -> Option<Entry> {
     let mut number = || std::str::from_utf8(fields.next()?).ok()?.parse().ok();
     let (id, parent) = (number()?, number()?);
     let path = OsString::from_vec(unescape(fields.nth(2)?)).into();
+    let options = String::from_utf8_lossy(fields.next()?).into_owned();
     let mut kind = fields.skip_while(|field| *field != b"-").skip(1);
     let mut text = || Some(String::from_utf8_lossy(&unescape(kind.next()?)).into_owned());
     let (file_system, source) = (text()?, text()?);
-    Some(Entry { id, parent, mount: Mount { path, file_system, source } })
+    Some(Entry { id, parent, options, mount: Mount { path, file_system, source } })
 }
 
 /// Blanks, line ends and backslashes stand in the table as `\` and three octal digits.

@@ -173,8 +173,13 @@ impl Pods {
 
     fn locked(&self, decide: impl FnOnce(&mut Table, Now, &mut Vec<NodeCommand>)) {
         let mut table = self.table();
-        let mut commands = Vec::new();
-        decide(&mut table, self.host.now(), &mut commands);
+        let (now, mut commands) = (self.host.now(), Vec::new());
+        decide(&mut table, now, &mut commands);
+        for pod in table.node.returned() {
+            table.effects.remove(&PodRef::of(&pod).uid);
+            self.know(&mut table, &pod);
+            table.node.desire(now, pod, &mut commands);
+        }
         for NodeCommand { uid, command } in commands {
             table.tell(&uid);
             if let Some(effects) = table.effects.get(&uid) {

@@ -30,6 +30,7 @@ pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
 }
 
 async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
+    host.claims.release(&pod.uid).await?;
     let (host, pod) = (Arc::clone(host), pod.clone());
     let removed = tokio::task::spawn_blocking(move || {
         remove_data(&host, &pod.uid)?;
@@ -38,7 +39,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
     removed.await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// Removes a pod's volumes, what its containers wrote, and its folder of this boot. Blocks.
+/// Removes a pod's own volumes, what its containers wrote, and its folder of this boot. Blocks.
 pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
     let folders = VolumeFolders::of(&host.config, uid);
     host.tokens.forget(uid);

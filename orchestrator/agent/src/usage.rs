@@ -14,10 +14,12 @@ use std::time::{Duration, Instant};
 use podium_pod::Instance;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kinds::metrics::summary::{
-    ContainerStats, Depth, Disk, Load, NodeStats, PodReference, PodStats, Summary,
+    ClaimReference, ContainerStats, Depth, Disk, Load, NodeStats, PodReference, PodStats, Summary,
+    VolumeStats,
 };
 use tokio::task::{JoinError, spawn_blocking};
 
+use crate::claims::usage::PodVolumeUsage;
 use crate::disk;
 use crate::host::Host;
 use crate::interface::PodRef;
@@ -74,7 +76,13 @@ impl Gauge {
             let _turn = turn;
             let node = self.node();
             let pods = self.residents().into_iter().filter_map(|it| self.pod(&it, depth, &node.fs));
-            Summary { pods: pods.collect(), node }
+            let mut pods: Vec<PodStats> = pods.collect();
+            let volumes = if depth == Depth::All { self.host.claims.usage() } else { Vec::new() };
+            for pod in &mut pods {
+                let own = volumes.iter().filter(|volume| volume.pod.uid == pod.pod_ref.uid);
+                pod.volume = own.map(volume_stats).collect();
+            }
+            Summary { pods, node }
         };
         spawn_blocking(read).await
     }
@@ -177,6 +185,24 @@ impl Gauge {
         }
         let all = usage.containers.values().chain(usage.volumes.values());
         stats.ephemeral_storage = part(all.sum::<u64>() + usage.others);
+    }
+}
+
+fn volume_stats(PodVolumeUsage { pod, volume, claim, usage }: &PodVolumeUsage) -> VolumeStats {
+    let (bytes, inodes) = (usage.bytes, usage.inodes);
+    VolumeStats {
+        name: volume.clone(),
+        pvc_ref: claim
+            .clone()
+            .map(|name| ClaimReference { name, namespace: pod.namespace.clone() }),
+        disk: Disk {
+            used_bytes: bytes.used,
+            available_bytes: bytes.available,
+            capacity_bytes: bytes.total,
+        },
+        inodes: inodes.total,
+        inodes_used: inodes.used,
+        inodes_free: inodes.available,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The volumes of pods: each is made, shown to its pod and taken down by the driver of its kind.
+//! The volumes that are a pod's own (the others: [`crate::claims`]): each is made, shown to its pod and taken down by the driver of its kind.
 //!
 //! What a volume holds of this node is on record on disk ([`record`]) before it is so. Volumes are taken down from that
 //! record alone, so a pod that the API has forgotten, or a restart of this program at any moment, leaves nothing
@@ -12,7 +12,7 @@ mod config_map;
 mod downward_api;
 mod driver;
 mod empty_dir;
-mod host_path;
+pub(crate) mod host_path;
 pub(crate) mod image;
 mod local;
 mod object_files;
@@ -208,19 +208,13 @@ impl Volumes {
 }
 
 fn volumes_of(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
+    let all = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    all.filter(|volume| !crate::claims::serves(volume))
 }
 
 /// The name of a source that no driver serves, for refusing it.
 fn type_of(volume: &Volume) -> &'static str {
-    let kinds: [(bool, &'static str); 6] = [
-        (volume.persistent_volume_claim.is_some(), "persistentVolumeClaim"),
-        (volume.nfs.is_some(), "nfs"),
-        (volume.csi.is_some(), "csi"),
-        (volume.ephemeral.is_some(), "ephemeral"),
-        (volume.iscsi.is_some(), "iscsi"),
-        (volume.fc.is_some(), "fc"),
-    ];
+    let kinds = [(volume.iscsi.is_some(), "iscsi"), (volume.fc.is_some(), "fc")];
     kinds.into_iter().find(|(present, _)| *present).map_or("of an unknown plugin", |(_, name)| name)
 }
 

@@ -4,11 +4,17 @@
 mod certificates;
 #[path = "node/changes.rs"]
 mod changes;
+#[path = "node/claims.rs"]
+mod claims;
+#[path = "node/csi.rs"]
+mod csi;
 #[path = "node/mounts.rs"]
 mod mounts;
 #[path = "node/pods.rs"]
 mod pods;
 #[path = "node/shims.rs"]
 mod shims;
+#[path = "node/storage.rs"]
+mod storage;
 #[path = "node/surroundings.rs"]
 mod surroundings;

@@ -3,12 +3,16 @@
 //!
 //! Validation by the rules of a kind comes between the two lists; it belongs to `podium-types`.
 
+mod address_pools;
 mod certificates;
+mod claims;
 mod custom_rules;
 mod daemons_first;
 mod escalation;
 mod event_times;
 mod exempt;
+mod external_ips;
+mod families;
 mod limit_range;
 pub mod matching;
 mod node_limits;
@@ -17,6 +21,7 @@ mod pod_certificates;
 pub mod pod_security;
 mod policies;
 mod priority;
+mod routes;
 mod runtime_class;
 mod service_account;
 mod trust_bundles;
@@ -40,11 +45,15 @@ use crate::status::Status;
 pub(crate) use exempt::is_exempt;
 use matching::Rounds;
 
+pub use address_pools::AddressPools;
 pub use certificates::CertificateRequests;
+pub use claims::Claims;
 pub use custom_rules::CustomRules;
 pub use daemons_first::DaemonsFirst;
 pub use escalation::NoEscalation;
 pub use event_times::EventTimes;
+pub use external_ips::ExternalIps;
+pub use families::FamiliesStay;
 pub use limit_range::LimitRanger;
 pub use node_limits::NodeLimits;
 pub use node_restriction::NodeRestriction;
@@ -52,6 +61,7 @@ pub use pod_certificates::PodCertificates;
 pub use pod_security::PodSecurity;
 pub use policies::{Policies, WrittenPolicies};
 pub use priority::Priority;
+pub use routes::Routes;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
 pub use trust_bundles::TrustBundles;
@@ -241,8 +251,10 @@ impl Admission {
                 Arc::new(Priority),
                 Arc::new(RuntimeClasses),
                 Arc::new(LimitRanger),
+                Arc::new(Claims),
                 Arc::new(EventTimes),
                 Arc::new(DaemonsFirst),
+                Arc::new(Routes),
                 Arc::new(CertificateRequests),
             ],
             validating: vec![
@@ -253,7 +265,11 @@ impl Admission {
                 Arc::new(Priority),
                 Arc::new(LimitRanger),
                 Arc::new(CertificateRequests),
+                Arc::new(Claims),
                 Arc::new(TrustBundles),
+                Arc::new(AddressPools),
+                Arc::new(FamiliesStay),
+                Arc::new(ExternalIps),
                 Arc::new(PodCertificates),
                 Arc::new(WebhookConditions),
                 Arc::new(WrittenPolicies),

@@ -6,7 +6,7 @@
 
 pub mod certificate;
 pub mod certificate_request;
-mod node;
+pub(crate) mod node;
 pub(crate) mod pass;
 pub mod person;
 pub mod rbac;

@@ -52,7 +52,9 @@ pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Resul
         "spec": {"cidrs": [pipeline.config().service_cidr.to_string()]},
     });
     create(pipeline, &key, range).await?;
-    match ensure_service(pipeline, servers, port).await {
+    // The Service has the cluster's first family alone.
+    let servers: Vec<IpAddr> = servers.iter().copied().filter(IpAddr::is_ipv4).collect();
+    match ensure_service(pipeline, &servers, port).await {
         // Whoever may edit its namespace can stand in its way, and must not keep the cluster from being led by that.
         Err(status) if matches!(status.code, 403 | 422) => {
             tracing::error!("pods may not reach the API: {}", status.message);

@@ -33,6 +33,7 @@ pub mod registry;
 pub mod scaling;
 pub mod seams;
 pub mod share;
+pub mod shipped;
 mod sign_in;
 pub mod status;
 pub mod streams;

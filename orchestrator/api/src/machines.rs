@@ -82,6 +82,10 @@ pub enum MetricsPage {
     Machine,
     /// `metrics/dns`: CoreDNS'.
     Names,
+    /// `metrics/gateway`: of the requests that have come for Ingresses and Gateways.
+    Gateway,
+    /// `logs/gateway.log`: the last of them, a line each. No metrics, and not for all who may read those.
+    GatewayLog,
 }
 
 /// What an administrator wants of a machine. The order of variants and fields is a format between machines.
@@ -115,6 +119,8 @@ pub enum Order {
         /// As a pod names it.
         name: String,
     },
+    /// What its filter has dropped lately.
+    ShowDrops,
 }
 
 impl std::fmt::Debug for Order {
@@ -127,6 +133,7 @@ impl std::fmt::Debug for Order {
             }
             Self::KeepConfig { digest } => write!(out, "keep {digest}"),
             Self::Reset { what } => write!(out, "reset {what}"),
+            Self::ShowDrops => write!(out, "show drops"),
             Self::ShowImages => write!(out, "show images"),
             Self::UnloadImage { name } => write!(out, "unload {name}"),
         }

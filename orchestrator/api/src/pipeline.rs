@@ -24,6 +24,7 @@ mod custom;
 pub(crate) mod decode;
 mod delete;
 mod evict;
+mod families;
 mod lease;
 mod managed;
 mod node_ports;
@@ -407,7 +408,7 @@ impl Pipeline {
         self.authorize_selection(Attributes { user, verb, subject, fields: "" }).await
     }
 
-    async fn decide(&self, request: Attributes<'_>) -> Result<Decision, Status> {
+    pub(crate) async fn decide(&self, request: Attributes<'_>) -> Result<Decision, Status> {
         let decision = self.authorizer.authorize(request, self.store.local()).await;
         if decision == Decision::Allow || request.user.as_node().is_none() {
             return Ok(decision);

@@ -28,6 +28,8 @@ mod admission_policies;
 mod allocation;
 #[path = "pipeline/apply.rs"]
 mod apply;
+#[path = "pipeline/balancers.rs"]
+mod balancers;
 #[path = "pipeline/behaviours.rs"]
 mod behaviours;
 #[path = "pipeline/certificates.rs"]
@@ -42,6 +44,8 @@ mod policy;
 mod roles;
 #[path = "pipeline/room.rs"]
 mod room;
+#[path = "pipeline/routes.rs"]
+mod routes;
 #[path = "pipeline/tokens.rs"]
 mod tokens;
 #[path = "pipeline/versions.rs"]

@@ -83,6 +83,8 @@ mod secrecy;
 mod sign_in;
 #[path = "server/sockets.rs"]
 mod sockets;
+#[path = "server/storage.rs"]
+mod storage;
 #[path = "server/tokens.rs"]
 mod tokens;
 #[path = "server/troubles.rs"]

@@ -43,4 +43,12 @@ podium_types::switched_bugs! {
     ShrinkAtOnce,
     /// A tenant keeps what it has taken while others did not ask.
     KeepWhatWasLent,
+    /// A volume whose claim is gone is offered to the next.
+    OfferReleasedVolume,
+    /// A volume is taken from a node that has no pod for it, whatever the node says that it has open.
+    DetachWhileInUse,
+    /// A claim that is deleted goes while a pod has it.
+    DropClaimInUse,
+    /// A node goes on announcing an address whatever becomes of it and of the endpoints.
+    KeepUnfitAnnouncer,
 }

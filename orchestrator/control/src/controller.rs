@@ -7,6 +7,7 @@
 use podium_types::{Notice, Now, ObjectKey, Step};
 
 use crate::autoscaler::Autoscaler;
+use crate::balancer::{Announcers, Giver, Tallies};
 use crate::certificate_collector::CertificateCollector;
 use crate::cluster_upgrade::UpgradeController;
 use crate::collector::Collector;
@@ -14,6 +15,7 @@ use crate::cron_job::CronJobController;
 use crate::custom_kinds::CustomKinds;
 use crate::daemon_set::{DaemonSetController, NodeStartup};
 use crate::deployment::{DeploymentController, Fallback};
+use crate::disks;
 use crate::disruption::DisruptionController;
 use crate::endpoint_slice::EndpointSliceController;
 use crate::endpoints::{EndpointsController, MirrorController};
@@ -25,15 +27,19 @@ use crate::leader_lease::LeaderLease;
 use crate::namespace::NamespaceController;
 use crate::node_lease::NodeLease;
 use crate::node_lifecycle::NodeLifecycle;
+use crate::node_ranges::NodeRanges;
 use crate::plan::{Plan, Verb};
 use crate::pod_collector::PodCollector;
+use crate::pod_roster::RosterController;
 use crate::rebalancer::Rebalancer;
 use crate::reloader::Reloader;
 use crate::replica_set::ReplicaSetController;
 use crate::role_aggregation::RoleAggregation;
 use crate::scheduler::Scheduler;
 use crate::service_cidr::RangeController;
+use crate::snapshot::{SnapshotController, SnapshotProtection};
 use crate::stateful_set::StatefulSetController;
+use crate::storage::{Attacher, Binder, EphemeralClaims, Protection, Reclaimer};
 use crate::taint_eviction::TaintEviction;
 use crate::world::{Change, World};
 
@@ -124,8 +130,13 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(EndpointSliceController),
         Box::new(EndpointsController),
         Box::new(MirrorController),
+        Box::new(RosterController),
         Box::new(AddressController),
         Box::new(RangeController),
+        Box::new(Giver),
+        Box::new(Announcers { leader: settings.leader.clone() }),
+        Box::new(Tallies),
+        Box::new(NodeRanges),
         Box::new(DisruptionController),
         Box::new(UpgradeController { leader: settings.leader.clone() }),
         Box::new(RoleAggregation),
@@ -137,6 +148,19 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(EventCollector { ttl: settings.event_ttl }),
         Box::new(CertificateCollector),
         Box::new(StatefulSetController),
+        Box::new(Binder),
+        Box::new(Reclaimer),
+        Box::new(Attacher),
+        Box::new(Protection),
+        Box::new(EphemeralClaims),
+        Box::new(disks::Provisioner),
+        Box::new(disks::Resizer),
+        Box::new(disks::Deleter),
+        Box::new(disks::Snapshotter),
+        Box::new(disks::Steward),
+        Box::new(disks::Surveyor),
+        Box::new(SnapshotController),
+        Box::new(SnapshotProtection),
         Box::new(DaemonSetController),
         Box::new(NodeStartup),
         Box::new(JobController),

@@ -23,6 +23,7 @@ use crate::selector::{Labels, includes};
 use crate::world::{Change, World, ZONE};
 
 mod backend;
+mod hints;
 pub mod packing;
 
 use backend::Backend;

@@ -3,7 +3,7 @@
 //! The API writes them together, so there is nothing to do here, unless somebody deletes an IPAddress, or a server of an earlier
 //! version, which knows none, has made or deleted a Service.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::k8s::api::networking::v1::IPAddress;
@@ -49,7 +49,7 @@ impl Controller for AddressController {
             let Some(service) = world.get::<Service>(key) else { return Plan::nothing() };
             let addresses = addresses(service).into_iter();
             let missing = addresses.filter(|address| world.object(&key_of(address)).is_none());
-            let create = |address: Ipv4Addr| Step::Create {
+            let create = |address: IpAddr| Step::Create {
                 resource: IPAddress::RESOURCE,
                 object: of_service(&address.to_string(), &key.namespace, &key.name),
             };
@@ -70,7 +70,7 @@ impl Controller for AddressController {
     }
 }
 
-fn key_of(address: &Ipv4Addr) -> ObjectKey {
+fn key_of(address: &IpAddr) -> ObjectKey {
     ObjectKey::new(IPAddress::RESOURCE, "", address.to_string())
 }
 
@@ -84,7 +84,7 @@ fn service_of(address: &IPAddress) -> Option<ObjectKey> {
 }
 
 /// The addresses that a Service has for itself.
-pub(crate) fn addresses(service: &Service) -> Vec<Ipv4Addr> {
+pub(crate) fn addresses(service: &Service) -> Vec<IpAddr> {
     let addresses = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
     addresses.filter_map(|address| address.parse().ok()).collect()
 }

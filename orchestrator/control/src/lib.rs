@@ -20,6 +20,7 @@
 //! - A family of keys (see [`Controller::family`]) is never planned on a world that lacks one of the family's own writes.
 
 pub mod autoscaler;
+pub mod balancer;
 pub mod bugs;
 pub mod certificate_collector;
 pub mod cluster_upgrade;
@@ -29,6 +30,7 @@ pub mod cron_job;
 pub mod custom_kinds;
 pub mod daemon_set;
 pub mod deployment;
+pub mod disks;
 pub mod disruption;
 pub mod driver;
 pub mod endpoint_slice;
@@ -42,10 +44,12 @@ pub mod leader_lease;
 pub mod namespace;
 pub mod node_lease;
 pub mod node_lifecycle;
+pub mod node_ranges;
 pub mod object;
 pub mod plan;
 pub mod pod;
 pub mod pod_collector;
+pub mod pod_roster;
 pub mod rebalancer;
 pub mod reloader;
 pub mod replica_set;
@@ -53,7 +57,9 @@ pub mod role_aggregation;
 pub mod scheduler;
 pub mod selector;
 pub mod service_cidr;
+pub mod snapshot;
 pub mod stateful_set;
+pub mod storage;
 pub mod taint_eviction;
 pub mod voters;
 pub mod withdrawal;

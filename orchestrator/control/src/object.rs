@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use podium_policy::roster::PodRoster;
 use podium_types::custom::standing::Outline;
 use podium_types::k8s::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
@@ -18,7 +19,7 @@ use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::k8s::api::core::v1::{ConfigMap, Endpoints, Namespace, Node, Service};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::k8s::api::flowcontrol::v1::FlowSchema;
-use podium_types::k8s::api::networking::v1::{IPAddress, ServiceCIDR};
+use podium_types::k8s::api::networking::v1::{IPAddress, NetworkPolicy, ServiceCIDR};
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::k8s::api::rbac::v1::ClusterRole;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -26,6 +27,10 @@ use podium_types::k8s::kube_aggregator::pkg::apis::apiregistration::v1::APIServi
 use podium_types::kind::resources;
 use podium_types::kinds;
 use podium_types::kinds::core::replication_controller::as_replica_set;
+use podium_types::kinds::podium::address_pool::AddressPool;
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::kinds::podium::announcement::Announcement;
+use podium_types::kinds::podium::bgp_peer::BgpPeer;
 use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
 use podium_types::{
     ClusterUpgrade, GroupResource, Machine, Notice, ObjectKey, Propagation, Regarding, Severity,
@@ -35,6 +40,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::pod::Pod;
+use crate::storage;
 use crate::world::Shared;
 
 mod event;
@@ -85,6 +91,8 @@ pub enum View {
     Endpoints(Arc<Endpoints>),
     IPAddress(Arc<IPAddress>),
     ServiceCIDR(Arc<ServiceCIDR>),
+    NetworkPolicy(Arc<NetworkPolicy>),
+    PodRoster(Arc<PodRoster>),
     Deployment(Arc<Deployment>),
     ReplicaSet(Arc<ReplicaSet>),
     ReplicationController(Arc<ReplicationController>),
@@ -104,6 +112,19 @@ pub enum View {
     SchedulerProfile(Arc<SchedulerProfile>),
     Machine(Arc<Machine>),
     ClusterUpgrade(Arc<ClusterUpgrade>),
+    AddressPool(Arc<AddressPool>),
+    Announcement(Arc<Announcement>),
+    BgpPeer(Arc<BgpPeer>),
+    Claim(Arc<storage::Claim>),
+    Volume(Arc<storage::Volume>),
+    Class(Arc<storage::Class>),
+    Attachment(Arc<storage::Attachment>),
+    Driver(Arc<storage::Driver>),
+    NodeDrivers(Arc<storage::NodeDrivers>),
+    Capacity(Arc<storage::Capacity>),
+    Allotment(Arc<Allotment>),
+    /// One of the custom kinds of [`crate::snapshot`].
+    Snapshotting(Arc<serde_json::Value>),
     /// A CustomResourceDefinition.
     Outline(Arc<Outline>),
     /// A Secret or any other ConfigMap.
@@ -203,6 +224,8 @@ typed! {
     Endpoints => resources::ENDPOINTS,
     IPAddress => resources::IP_ADDRESSES,
     ServiceCIDR => resources::SERVICE_CIDRS,
+    NetworkPolicy => resources::NETWORK_POLICIES,
+    PodRoster => resources::POD_ROSTERS,
     Deployment => resources::DEPLOYMENTS,
     ReplicaSet => resources::REPLICA_SETS,
     ReplicationController => resources::REPLICATION_CONTROLLERS,
@@ -221,14 +244,19 @@ typed! {
     FlowSchema => resources::FLOW_SCHEMAS,
     SchedulerProfile => resources::SCHEDULER_PROFILES,
     Machine => resources::MACHINES,
+    Allotment => resources::ALLOTMENTS,
     ClusterUpgrade => resources::CLUSTER_UPGRADES,
+    AddressPool => resources::ADDRESS_POOLS,
+    Announcement => resources::ANNOUNCEMENTS,
+    BgpPeer => resources::BGP_PEERS,
 }
 
 whole! {
-    APIService,
+    NetworkPolicy, PodRoster,
+    APIService, AddressPool, Announcement, BgpPeer,
     Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
     Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,
-    HorizontalPodAutoscaler, FlowSchema, SchedulerProfile,
+    HorizontalPodAutoscaler, FlowSchema, SchedulerProfile, Allotment,
 }
 
 fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
@@ -292,6 +320,8 @@ impl Object {
             }
         } else if key.resource == ReplicationController::RESOURCE {
             Some(ReplicationController::decode(json))
+        } else if crate::snapshot::is_kind(&key.resource) {
+            Some(read(json).map(|object| View::Snapshotting(Arc::new(object))))
         } else if key.resource == Outline::RESOURCE {
             Some(read(json).map(|outline| View::Outline(Arc::new(outline))))
         } else if key.resource == resources::SECRETS
@@ -299,7 +329,7 @@ impl Object {
         {
             Some(Ok(View::Values(Arc::new(Values::new(json.clone())))))
         } else {
-            read_whole(key, revision, json)
+            storage::read(key, revision, json).or_else(|| read_whole(key, revision, json))
         };
         let view = view.and_then(|view| view.map_err(|error| defect = Some(error)).ok());
         let head: Head = read(json).unwrap_or_else(|error| {
@@ -329,6 +359,10 @@ impl Object {
         let known = kinds::stored(&self.key.resource).map(|resource| &resource.kind);
         match (&self.view, known) {
             (View::Bare(bare), _) if !bare.kind.is_empty() => (&bare.api_version, &bare.kind),
+            (View::Snapshotting(json), _) => {
+                let text = |field: &str| json[field].as_str().unwrap_or_default();
+                (text("apiVersion"), text("kind"))
+            }
             (_, Some(kind)) => (kind.api_version(), &kind.name),
             (_, None) => ("", ""),
         }
@@ -339,6 +373,24 @@ impl Object {
     pub fn delete(&self, propagation: Propagation) -> Step {
         let (key, uid) = ((*self.key).clone(), self.uid().to_owned());
         Step::Delete { key, uid, grace_seconds: None, propagation }
+    }
+
+    /// The step that changes it by a merge patch, if nobody has since.
+    pub(crate) fn patch(
+        &self,
+        subresource: Option<&'static str>,
+        mut patch: serde_json::Value,
+    ) -> Step {
+        patch["metadata"]["uid"] = self.uid().into();
+        patch["metadata"]["resourceVersion"] = self.revision.to_string().into();
+        Step::Patch { key: (*self.key).clone(), subresource, patch }
+    }
+
+    /// The step that gives it one more finalizer.
+    pub(crate) fn add_finalizer(&self, finalizer: &str) -> Step {
+        let all: Vec<_> =
+            self.metadata.finalizers.iter().map(String::as_str).chain([finalizer]).collect();
+        self.patch(None, serde_json::json!({"metadata": {"finalizers": all}}))
     }
 
     /// Something that a component tells about this object.

@@ -1,6 +1,6 @@
 //! A pod as controllers see it: what they decide by, read straight from its stored form.
 //!
-//! There are hundreds of thousands of pods, so nothing else of them is kept here: volumes, environment and the rest are the
+//! There are hundreds of thousands of pods, so nothing else of them is kept here: mounts, environment and the rest are the
 //! node's business. What pods of one template have in common ([`Spec`], [`Likeness`], labels, owners) is shared between them. Who
 //! needs one more field adds it where it belongs, and to [`decode`].
 
@@ -24,7 +24,7 @@ mod spec;
 pub use podium_pod::{NODE_LOST, NODE_NOT_READY};
 pub use rank::Rank;
 pub(crate) use rank::first_to_go;
-pub use spec::{Lasting, Port, Spec, Verbatim};
+pub use spec::{ClaimUse, Ephemeral, Lasting, Port, Spec, Verbatim};
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq)]
@@ -154,6 +154,12 @@ impl Pod {
     #[must_use]
     pub fn terminating(&self) -> bool {
         self.metadata.terminating
+    }
+
+    /// Whether it is deleted and its node is waited for no more: only finalizers keep it.
+    #[must_use]
+    pub fn is_shut_down(&self) -> bool {
+        self.terminating() && self.metadata.grace_seconds == Some(0)
     }
 
     /// Whether it counts as a replica: neither finished nor terminating.

@@ -1,8 +1,8 @@
 //! Removal of pods that no node will ever remove.
 //!
 //! A node confirms the end of its pods by deleting them. Nobody does so for a pod that was never bound, or whose node is not in
-//! the cluster any more: removing a Node object says that its pods do not run. Finished pods are kept for their logs and exit
-//! codes until there are too many.
+//! the cluster any more: removing a Node object says that its pods do not run, and so does the taint `out-of-service` on a silent
+//! one. Finished pods are kept for their logs and exit codes until there are too many.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
+use crate::storage::is_off;
 use crate::world::{Change, World};
 
 /// A pod may be made for a node that is only about to register. Kubernetes' value.
@@ -39,7 +40,7 @@ impl Controller for PodCollector {
     }
 
     fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
-        if change.key.resource == Node::RESOURCE && change.after.is_none() {
+        if change.key.resource == Node::RESOURCE && is_off(change.after::<Node>().map(|it| &**it)) {
             return world.pods_on(&change.key.name).map(|pod| (*pod.key).clone()).collect();
         }
         let Some(pod) = change.after::<Pod>() else { return Vec::new() };
@@ -66,10 +67,13 @@ impl Controller for PodCollector {
 
 /// Whether no node answers for a pod that one should answer for, and its removal has not begun.
 fn lost(world: &World, pod: &Pod) -> bool {
-    if pod.terminating() && pod.metadata.grace_seconds == Some(0) {
+    if pod.is_shut_down() {
         return false;
     }
-    if pod.bound() { world.node(&pod.node).is_none() } else { pod.terminating() }
+    match world.node(&pod.node) {
+        Some(node) => pod.terminating() && is_off(Some(node)),
+        None => pod.bound() || pod.terminating(),
+    }
 }
 
 fn remove_lost(pod: &Pod, now: Now) -> Plan {

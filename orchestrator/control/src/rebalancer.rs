@@ -85,7 +85,8 @@ fn movable<'a>(world: &'a World, deployment: &'a Deployment, now: Now) -> Option
     let (metadata, spec) = (&deployment.metadata, &deployment.spec);
     let pod = spec.template.spec.as_ref().filter(|pod| pod.node_name.is_none())?;
     let mut volumes = pod.volumes.iter().flatten();
-    let keeps_files = volumes.any(|it| it.empty_dir.is_some() || it.host_path.is_some());
+    let keeps_files = volumes
+        .any(|it| it.empty_dir.is_some() || it.host_path.is_some() || it.ephemeral.is_some());
     if keeps_files || spec.paused == Some(true) || annotation(metadata, REBALANCE) == Some("false")
     {
         return None;

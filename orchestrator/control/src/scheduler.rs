@@ -16,8 +16,8 @@
 //! a node changes in a way that matters ([`Controller::keys_for`]), on a world that has all bindings of the pass before.
 //!
 //! `pass` goes through the lines, `candidates` has the nodes and what the pass has taken of them, `group` finds the best node for the next
-//! of a line by asking all of them or, where many are to come, by a `shortlist`; `filter`, `selector`, `spread`, `company` and `score` say
-//! what is allowed and what is good, `shares` which tenant is next, `preemption` who makes room, and `verdict` what users are told.
+//! of a line by asking all of them or, where many are to come, by a `shortlist`; `filter`, `selector`, `spread`, `company`, `volumes` and
+//! `score` say what is allowed and what is good, `shares` which tenant is next, `preemption` who makes room, and `verdict` what users are told.
 //!
 //! Each `schedulerName` that is ours has a `profile`. Pods of others are left alone.
 
@@ -46,6 +46,7 @@ mod spread;
 #[cfg(test)]
 mod tests;
 mod verdict;
+mod volumes;
 
 /// Its name; pods that ask for none are its business too.
 pub const NAME: &str = "default-scheduler";
@@ -83,7 +84,8 @@ impl Controller for Scheduler {
             ]
             .contains(&change.key.resource)
         };
-        let pending = matters && world.waiting().next().is_some();
+        let pending =
+            (matters && world.waiting().next().is_some()) || volumes::matters(world, change);
         // The pod of a case may be gone.
         let is_case = !world.cases.0.is_empty()
             && change.sides().any(|it| world.cases.0.contains_key(it.uid()));

@@ -7,6 +7,8 @@
 //! An address that another range holds, too, keeps nobody. Whoever takes an address rests on the range as it was before its deletion,
 //! so all that ever will have one of it are known when the deletion is.
 
+use std::net::IpAddr;
+
 use podium_types::cidr::Cidr;
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::k8s::api::networking::v1::ServiceCIDR;
@@ -88,7 +90,7 @@ fn user<'a>(world: &'a World, object: &Object, range: &ServiceCIDR) -> Option<&'
     let own: Vec<Cidr> = cidrs(range).collect();
     let others = all(world).filter(|(other, _)| other.key != object.key && !other.terminating());
     let others: Vec<Cidr> = others.flat_map(|(_, other)| cidrs(other)).collect();
-    let gives = |ranges: &[Cidr], address| ranges.iter().any(|range| range.gives(address));
+    let gives = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.gives(address));
     let needs = |service: &Service| {
         addresses(service).into_iter().any(|it| gives(&own, it) && !gives(&others, it))
     };

@@ -9,7 +9,7 @@
 //! # Invariant
 //!
 //! No name runs twice: a pod is made when the API has none of its name, and the API forgets a pod when its node says that it has ended.
-//! So the pod of a dead machine is not replaced until the machine is back, or its Node is deleted.
+//! So the pod of a dead machine is not replaced until the machine is back, or its Node is deleted or marked as out of service.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,6 +31,10 @@ use crate::workload::pods::{BURST, Workload, burst_of};
 use crate::workload::status;
 use crate::world::{Change, World};
 
+mod claims;
+
+use claims::Claims;
+
 const COMPONENT: &str = "statefulset-controller";
 
 /// See the module.
@@ -43,7 +47,9 @@ impl Controller for StatefulSetController {
     }
 
     fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
-        concerned::<StatefulSet>(world, change)
+        let mut keys = concerned::<StatefulSet>(world, change);
+        keys.extend(claims::concerned(world, change));
+        keys
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
@@ -61,6 +67,7 @@ impl Controller for StatefulSetController {
 struct Roll<'a> {
     workload: Workload<'a>,
     spec: &'a StatefulSetSpec,
+    claims: Claims<'a>,
     ordered: bool,
     /// The ordinals that are to have a pod.
     wanted: Range<usize>,
@@ -95,15 +102,22 @@ fn plan(world: &World, object: &Object, set: &StatefulSet, now: Now) -> Result<P
     });
     let first = size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
     let settled = before.current_revision.as_ref().and_then(|name| history.named(name));
+    let workload = Workload { object, component: COMPONENT };
     let roll = Roll {
-        workload: Workload { object, component: COMPONENT },
+        workload,
         spec,
+        claims: Claims::new(world, workload, spec),
         ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
         wanted: first..first + size(spec.replicas),
         members: members.collect(),
         settled: settled.unwrap_or(history.latest),
         latest: history.latest,
     };
+    let owners =
+        roll.claims.settle(&roll.wanted, roll.members.iter().map(|(at, it)| (*at, it.pod)));
+    if !owners.is_empty() {
+        return Err(Plan::of(owners));
+    }
     if roll.fill(now, &mut plan) && roll.shed(&mut plan) {
         roll.renew(&mut plan);
     }
@@ -136,6 +150,10 @@ impl Roll<'_> {
                         .extend(bugs::active(Bug::ReuseNameOfEndingPod).then(|| pod.remove()));
                 }
                 Some(member) => {
+                    // A claim may have gone before its pod had a node.
+                    if member.pod.phase == Phase::Pending {
+                        self.claims.provide(ordinal, plan);
+                    }
                     let is_outdated =
                         self.renewed().contains(&ordinal) && !member.is_of(self.latest);
                     let may_recover = self.ordered
@@ -198,6 +216,9 @@ impl Roll<'_> {
     }
 
     fn create(&self, ordinal: usize, plan: &mut Plan) {
+        if !self.claims.provide(ordinal, plan) {
+            return;
+        }
         let revision = if ordinal < self.partition() { self.settled } else { self.latest };
         let name = format!("{}-{ordinal}", self.workload.object.key.name);
         let mut template = revision.template();
@@ -209,6 +230,7 @@ impl Roll<'_> {
         if let Some(service) = self.spec.service_name.as_ref().filter(|name| !name.is_empty()) {
             template["spec"]["subdomain"] = json!(service);
         }
+        self.claims.mount(ordinal, &mut template);
         self.workload.create(&template, &name, plan);
     }
 

@@ -29,6 +29,7 @@ use crate::object::{Object, Typed};
 use crate::pod::{Likeness, Pod, Spec};
 use crate::scheduler::extenders::Cases;
 use crate::selector::Labels;
+use crate::storage::Link;
 
 mod domains;
 mod index;
@@ -237,6 +238,15 @@ impl World {
         self.objects.of_in(&T::RESOURCE, namespace)
     }
 
+    /// The same of any resource.
+    pub(crate) fn of_in<'a>(
+        &'a self,
+        resource: &GroupResource,
+        namespace: &str,
+    ) -> impl Iterator<Item = &'a Object> + use<'a> {
+        self.objects.of_in(resource, namespace)
+    }
+
     /// The object with a uid.
     #[must_use]
     pub fn by_uid(&self, uid: &str) -> Option<&Object> {
@@ -335,6 +345,15 @@ impl World {
     /// EndpointSlices that carry a service's name.
     pub fn slices_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.slices_by_service.get(&(namespace.to_owned(), service.to_owned())))
+    }
+
+    /// Objects of one kind that have a link of storage.
+    pub(crate) fn linked<'a, T: Typed + 'static>(
+        &'a self,
+        link: &Link,
+    ) -> impl Iterator<Item = &'a T> + use<'a, T> {
+        let objects = self.keyed(self.index.linked.get(link));
+        objects.filter_map(|object| T::of(&object.view)).map(|it| &**it)
     }
 
     /// What the leader makes of a node; `None` where nobody judges.

@@ -3,11 +3,14 @@
 mod control {
     mod addresses;
     mod autoscaling;
+    mod balancers;
+    mod claims;
     mod collection;
     mod company;
     mod cron_jobs;
     mod custom_kinds;
     mod daemon_sets;
+    mod disks;
     mod disruption;
     mod endpoints;
     mod flows;
@@ -25,10 +28,13 @@ mod control {
     mod resizes;
     mod roles;
     mod rollout;
+    mod rosters;
     mod scheduling;
     mod sharing;
+    mod snapshots;
     mod stateful_sets;
     mod upgrade;
+    mod volumes;
 }
 
 #[path = "support"]
@@ -41,6 +47,7 @@ mod support {
     pub mod objects;
     pub mod pods;
     pub mod seams;
+    pub mod storage;
     pub mod user;
 }
 

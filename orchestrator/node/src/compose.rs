@@ -1,7 +1,12 @@
 //! Putting a node together, in the order in which its parts need each other.
 
+mod balancer;
+mod disks;
+mod filter;
+mod gateway;
 mod membership;
 mod netboot;
+mod paths;
 mod ranges;
 mod recorder;
 mod reporter;
@@ -27,20 +32,19 @@ use podium_api::streams::PodStreams;
 use podium_control::Settings;
 use podium_control::health::Timings;
 use podium_control::voters::Patience;
-use podium_dataplane::overlay::{OverlayConfig, OverlayMode};
-use podium_dataplane::{Dataplane, DataplaneConfig, Endpoint};
+use podium_dataplane::overlay::OverlayMode;
 use podium_images::Images;
 use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
 use podium_lead::{Leading, Seats};
 use podium_store::{Electorate as _, MemberId, Mirror, Store, StoreHandle, TokioRuntime};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use crate::authority::{ServerNames, Shown};
 use crate::cluster::{Cluster, Meeting, Opened, Options};
 use crate::directory::{self, Directory};
+use crate::families::{self, Families};
 use crate::health::Checkup;
 use crate::heartbeat::{Board, Heart, KnownVoters};
 use crate::images::{ImageCollection, LocalImages, Neighbourhood};
@@ -53,13 +57,13 @@ use crate::name;
 use crate::names;
 use crate::network::{Network, SharedDataplane};
 use crate::os::Os;
-use crate::overlay::{self, Following, Published};
+use crate::overlay::{self, Published};
 use crate::pod_certificates::PodCertificates;
 use crate::prover::Prover;
 use crate::recovery::Recoverer;
 use crate::references::Replica;
 use crate::register::{Marks, Registration};
-use crate::services::{self, Catalogue, ThisNode};
+use crate::services::{self, ThisNode};
 use crate::sessions::Sessions;
 use crate::signer::{self, Signer};
 use crate::sinks::{Events, Statuses};
@@ -80,8 +84,6 @@ const STATE: &str = "/var/lib/podium";
 const API_PORT: u16 = 6443;
 /// The public authorities and those of the config, if it has any.
 const AUTHORITIES: &str = "/run/podium/authorities.pem";
-/// What pods' links start from, less what the overlay adds; they follow the machine's link when it is looked at.
-const ETHERNET_MTU_BYTES: u32 = 1500;
 /// DHCP on an emulated machine takes a few seconds; a cable may be plugged in much later, and then the node goes on.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 /// Between the end of the pods and the end of this process.
@@ -111,6 +113,7 @@ struct Parts {
     checkup: Arc<Checkup>,
     dataplane: SharedDataplane,
     ranges: Ranges,
+    families: watch::Receiver<Families>,
     overlay: OverlayMode,
     /// What the name server has seen: counts, and who is silent.
     dns: Arc<podium_dns::Observed>,
@@ -122,6 +125,7 @@ struct Parts {
 /// store again. Pods are left as they are.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
+    crate::disks::thaw();
     rustls::crypto::ring::default_provider()
         .install_default()
         .map_err(|_| anyhow::anyhow!("TLS is set up twice"))?;
@@ -195,6 +199,7 @@ async fn enter(
     let ranges = Ranges::new(&config, node_pods)?;
     let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
     let parts = Parts {
+        families: families::follow(Arc::clone(&state), ranges.ipv4()),
         config,
         machine_status,
         machine,
@@ -209,7 +214,7 @@ async fn enter(
         directory,
         cut_off,
         checkup,
-        dataplane: Arc::new(Mutex::new(open_dataplane(ranges, &overlay)?)),
+        dataplane: Arc::new(Mutex::new(paths::open_dataplane(ranges, &overlay)?)),
         ranges,
         overlay,
         dns: Arc::default(),
@@ -233,18 +238,6 @@ async fn unless_ending<T>(
         done = work => done.map(Some),
         _ = ending.wait_for(Option::is_some) => Ok(None),
     }
-}
-
-fn open_dataplane(ranges: Ranges, overlay: &OverlayMode) -> anyhow::Result<Dataplane> {
-    let overhead = overlay.overhead_bytes(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-    let config = DataplaneConfig {
-        node_pods: ranges.node_pods,
-        cluster_pods: ranges.cluster_pods,
-        services: ranges.services,
-        dns: ranges.dns,
-        mtu_bytes: ETHERNET_MTU_BYTES - overhead,
-    };
-    Dataplane::open(config).context("prepare the data path")
 }
 
 async fn wait_for_address(machine: &mut InitEvents) {
@@ -278,32 +271,16 @@ impl Parts {
         };
         tokio::spawn(collection.run());
         let handle = Arc::clone(&self.state);
-        let api = Endpoint { address: self.ranges.node, port: API_PORT };
+        self.start_gateway(&progress);
         tokio::spawn(services::run(
             Arc::clone(&handle),
-            Catalogue::new(ThisNode { api, name: self.name.clone(), addresses: Vec::new() }),
-            self.machine.addresses.clone(),
+            ThisNode::new(self.name.clone(), API_PORT),
+            (self.machine.addresses.clone(), self.families.clone()),
             Arc::clone(&self.dataplane),
             Arc::clone(&progress),
         ));
-        tokio::spawn(services::ranges::run(
-            Arc::clone(&handle),
-            Arc::clone(&self.dataplane),
-            self.ranges.services,
-        ));
-        let (works, overlay) = watch::channel(false);
-        tokio::spawn(overlay::run(Following {
-            store: Arc::clone(&handle),
-            name: self.name.clone(),
-            config: OverlayConfig {
-                mode: self.overlay.clone(),
-                node_pods: self.ranges.node_pods,
-                cluster_pods: self.ranges.cluster_pods,
-            },
-            dataplane: Arc::clone(&self.dataplane),
-            addresses: self.machine.addresses.clone(),
-            works,
-        }));
+        tokio::spawn(services::ranges::run(Arc::clone(&handle), Arc::clone(&self.dataplane)));
+        let overlay = self.start_paths(agent.clone());
         let nameservers = self.machine.nameservers.clone();
         let place = (self.ranges.dns, self.ranges.cluster_pods);
         names::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
@@ -311,9 +288,11 @@ impl Parts {
         let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay)?);
         let _ = self.checkup.directory.set(self.directory.clone());
         self.start_netboot();
-        let board = self.start_heart(&registered, progress);
+        let board = self.start_heart(&registered, Arc::clone(&progress));
+        let handed_over = self.start_announcer(Arc::clone(&board));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
-        let (copies, machine) = self.start_recorder(Arc::clone(&os), agent.clone(), images);
+        let (copies, machine) =
+            self.start_recorder(Arc::clone(&os), agent.clone(), images, progress);
         let sessions = Sessions {
             directory: self.directory.clone(),
             voters: self.cluster.voters.clone(),
@@ -348,6 +327,7 @@ impl Parts {
         };
         let left = agent.shutdown(grace.saturating_sub(CLOSING)).await;
         tracing::info!(left, "the pods have ended");
+        handed_over.await;
         close.send_replace(true);
         // What is not closed by then, the end of the process closes.
         let _ = tokio::time::timeout(CLOSING, server).await;
@@ -408,9 +388,8 @@ impl Parts {
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
-        let listener = TcpListener::bind(address)
-            .await
-            .with_context(|| format!("pass the API on at {address}"))?;
+        let listener =
+            podium_peer::bind(address).with_context(|| format!("pass the API on at {address}"))?;
         let directory = self.directory.clone();
         let voters = move || {
             let directory = directory.borrow();
@@ -472,7 +451,7 @@ impl Parts {
     }
 
     async fn start_agent(&self, images: Images, progress: Arc<Progress>) -> anyhow::Result<Agent> {
-        let addresses = self.machine.addresses.borrow().clone();
+        let addresses = paths::for_pods(&self.machine.addresses.borrow());
         let mut config =
             AgentConfig::shipped(self.name.clone(), addresses, vec![IpAddr::V4(self.ranges.dns)]);
         config.withdraw_limit *= self.config.timings.factor;
@@ -491,11 +470,14 @@ impl Parts {
             peers: Arc::clone(&self.cluster.peers),
             directory: self.directory.clone(),
         };
+        let (drivers, start_disks) = self.disks();
         let env = AgentEnv {
+            drivers,
+            storage: Arc::new(crate::claims::Storage::new(&store, &self.client)),
             objects: Arc::new(Replica::new(store)),
             statuses: Arc::new(Statuses::new(Arc::clone(&self.client))),
             events: Arc::new(Events::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
-            network: Arc::new(network),
+            network: Arc::new(self.start_filter(network)?),
             images: Arc::new(LocalImages::new(images, neighbourhood)),
             tokens: Arc::new(PodTokens { client: Arc::clone(&self.client) }),
             certificates: Arc::new(PodCertificates {
@@ -504,7 +486,7 @@ impl Parts {
             }),
             launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
         };
-        Agent::start(config, env).await.context("start the agent")
+        Agent::start(config, env).await.inspect(start_disks).context("start the agent")
     }
 
     /// The addresses at which the API is served, as voters come and go.
@@ -542,10 +524,12 @@ impl Parts {
     }
 
     fn registration(&self, agent: Agent, os: &Os) -> Registration {
+        let (findings, path_mtu) = self.start_symptoms(agent.clone());
         Registration {
             client: Arc::clone(&self.client),
             clock: Arc::clone(&self.clock),
-            findings: self.start_symptoms(agent.clone()),
+            findings,
+            path_mtu,
             agent,
             name: self.name.clone(),
             pod_cidr: self.ranges.node_pods.to_string(),
@@ -556,6 +540,7 @@ impl Parts {
             overlay: Published::new(&self.overlay),
             os: os.status(),
             marks: Marks::of(&self.config.machine),
+            in_cloud: self.config.cluster.external_cloud,
             config_stays: self.machine.config_stays.clone(),
         }
     }
@@ -568,7 +553,8 @@ impl Parts {
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
         let admin = AdminKey(self.config.cluster.admin_key.clone());
-        let shown = Shown::start(Arc::clone(&voter.authority), self.server_names())?;
+        let names = self.with_api_names(self.server_names());
+        let shown = Shown::start(Arc::clone(&voter.authority), names)?;
         let certificate = Arc::new(shown.clone());
         let authority = voter.authority.der()?;
         let token = self.config.cluster.token.as_bytes();
@@ -595,9 +581,8 @@ impl Parts {
         voter.aggregate(&server);
         server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
-        let listener = TcpListener::bind(address)
-            .await
-            .with_context(|| format!("serve the API at {address}"))?;
+        let listener =
+            podium_peer::bind(address).with_context(|| format!("serve the API at {address}"))?;
         let shutdown = async move {
             let _ = closed.wait_for(|closed| *closed).await;
         };

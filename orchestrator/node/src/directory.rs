@@ -90,12 +90,12 @@ fn learn_record(known: &mut Directory, key: &str, value: &[u8]) {
 }
 
 /// Who waits for approval is none, and has chosen its name itself.
-fn member(value: &[u8]) -> Option<Machine> {
+pub(crate) fn member(value: &[u8]) -> Option<Machine> {
     serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.waits())
 }
 
 /// Whoever was expelled is nobody: it is known by no key.
-fn entry(machine: &Machine) -> Entry {
+pub(crate) fn entry(machine: &Machine) -> Entry {
     let belongs = machine.spec.voting != Some(Voting::Expelled);
     let key = machine.spec.identity_key.as_deref().filter(|_| belongs).unwrap_or_default();
     let status = machine.status.as_ref();

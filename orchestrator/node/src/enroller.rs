@@ -21,6 +21,8 @@ pub(crate) struct Enroller {
     pub(crate) authority_pem: String,
     /// Whom the machine may trust.
     pub(crate) voters: Voters,
+    /// Whether a cloud's controller-manager completes the Nodes.
+    pub(crate) in_cloud: bool,
 }
 
 impl JoinHandler for Enroller {
@@ -32,8 +34,8 @@ impl JoinHandler for Enroller {
         Box::pin(async move {
             let client: SharedClient = Arc::new(Voter::new(self.pipeline.clone(), &machine.name));
             let name = machine.name.clone();
-            let key = machine.public_key;
-            let enrolment = Enrolment { name: machine.name, key, voter: false, may_vote };
+            let (key, in_cloud) = (machine.public_key, self.in_cloud);
+            let enrolment = Enrolment { name: machine.name, key, voter: false, may_vote, in_cloud };
             let pods = enrolment.attempt(&client).await.map_err(|error| {
                 tracing::warn!(%name, "a machine got no place: {error}");
                 error.to_string()

@@ -126,6 +126,15 @@ impl Board {
         self.beats.subscribe()
     }
 
+    /// For how long a node has not been heard; for ever, if it never was.
+    pub(crate) fn silence_of(&self, node: &str) -> Duration {
+        if node == self.name {
+            return Duration::ZERO;
+        }
+        let now = self.now();
+        self.hearing().last(node).map_or(Duration::MAX, |last| now.saturating_sub(last))
+    }
+
     fn hearing(&self) -> MutexGuard<'_, Hearing> {
         self.hearing.lock().unwrap_or_else(PoisonError::into_inner)
     }

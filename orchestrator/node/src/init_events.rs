@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use podium_init::config::MachineConfig;
+use podium_init::config::{Cidr, MachineConfig};
 use podium_init::os_image::OsVersion;
 use podium_init::protocol::{
     Client, ClientError, ConfigStatus, Event, NodeReport, Request, SOCKET, SlotsStatus, Status,
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 /// What PID 1 tells while the node runs.
 #[derive(Clone, Debug)]
 pub(crate) struct InitEvents {
-    /// The machine's addresses, the first one first.
+    /// The machine's addresses, those of IPv4 first.
     pub(crate) addresses: watch::Receiver<Vec<IpAddr>>,
     /// Where names outside the cluster are asked.
     pub(crate) nameservers: watch::Receiver<Vec<IpAddr>>,
@@ -60,16 +60,10 @@ pub(crate) fn listen() -> anyhow::Result<InitEvents> {
         loop {
             match events.wait() {
                 Ok(Event::Network(network)) => {
-                    let mut links = network.links.iter();
-                    let first =
-                        links.find(|it| it.addresses.iter().any(|it| !is_local(it.address)));
+                    let usable = network.addresses();
+                    let is_first = |it: &Cidr| usable.first() == Some(&it.address);
+                    let first = network.links.iter().find(|it| it.addresses.iter().any(is_first));
                     mtu_tx.send_if_modified(|known| replace(known, first.map_or(0, |it| it.mtu)));
-                    let all = network
-                        .links
-                        .iter()
-                        .flat_map(|link| &link.addresses)
-                        .map(|cidr| cidr.address);
-                    let usable = all.filter(|address| !is_local(*address)).collect();
                     addresses_tx.send_if_modified(|known| replace(known, usable));
                     nameservers_tx.send_if_modified(|known| replace(known, network.nameservers));
                 }
@@ -119,14 +113,6 @@ pub(crate) async fn ask<T: Send + 'static>(
         answer => Ok(answer?),
     })
     .await
-}
-
-/// IPv6 link-local (RFC 4291, 2.5.6) and IPv4 link-local (RFC 3927) addresses identify nothing beyond one cable.
-fn is_local(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.is_link_local() || address.is_loopback(),
-        IpAddr::V6(address) => address.is_unicast_link_local() || address.is_loopback(),
-    }
 }
 
 fn replace<T: PartialEq>(known: &mut T, new: T) -> bool {

@@ -21,22 +21,29 @@
 //! ```
 //!
 //! As `node maintenance` it is none of this yet, and waits for a config or for the key of STATE ([`maintenance`]). As `node cel`
-//! it is a child of the node that runs users' expressions ([`podium_cel`]).
+//! it is a child of the node that runs users' expressions ([`podium_cel`]), and as `node gateway` one that serves Ingresses and
+//! Gateways ([`gateway`]).
 //!
 //! Crash-only: this process may be killed at any instruction. What it needs again is in the store, in STATE, in the shims
 //! and in the kernel; PID 1 starts it anew.
 
+mod announce;
 mod authority;
+mod claims;
 mod cluster;
 mod compose;
 mod credential;
 mod directory;
+mod disks;
 mod enroller;
 mod enrolment;
 mod export;
+mod families;
 mod files;
+mod filter;
 mod follow;
 mod form;
+mod gateway;
 #[cfg(test)]
 mod golden;
 mod health;
@@ -65,6 +72,7 @@ mod register;
 mod seat;
 mod services;
 mod sessions;
+mod shipped;
 mod signer;
 mod sinks;
 mod streams;
@@ -107,6 +115,9 @@ static KERNEL_LOG: Voice = Voice::new("node");
 fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some(podium_cel::ROLE) {
         return podium_cel::serve();
+    }
+    if std::env::args().nth(1).as_deref() == Some(podium_gateway::process::ROLE) {
+        return gateway::process::serve();
     }
     start_log();
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -14,13 +14,14 @@
 //! user deletes afterwards stays deleted.
 
 mod once;
+mod standard;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use podium_api::client::SharedClient;
 use podium_api::pipeline::{FieldValidation, WriteOptions};
-use podium_api::{Pipeline, Status, Target, User};
+use podium_api::{Pipeline, Status, Target, User, shipped};
 use podium_init::config::Manifests;
 use podium_store::{Guard, Operation, Record, StoreError, Transaction, TransactionId};
 use podium_types::kinds::{self, resources};
@@ -32,8 +33,9 @@ use once::Once;
 
 /// That the config's manifests were taken over; outside of `/registry/`, where no object of the API is.
 const MARK: &str = "/podium/manifests";
-/// Before the keys of those that are not made yet.
-const WAITING: &str = "/podium/manifests/";
+/// The same for [`standard`], which clusters that are older than it get too. A mark and a slash stand before the keys of those that
+/// are not made yet.
+const STANDARD: &str = "/podium/standard-disks";
 /// Until the next attempt: objects wait for a namespace or an account that is being made, for milliseconds as a rule.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
@@ -81,7 +83,7 @@ pub(crate) async fn run(maker: Maker) {
             maker.pipeline.store().standing_other_than(standing).await;
             continue;
         }
-        match maker.round(attempt).await {
+        match maker.rounds(attempt).await {
             Ok(0) => return,
             Ok(left) => tracing::debug!(left, "some of the config's manifests wait"),
             Err(StoreError::Stopped { .. }) => return,
@@ -95,12 +97,25 @@ pub(crate) async fn run(maker: Maker) {
 
 impl Maker {
     /// Tries all that are not made yet; gives how many are left.
-    async fn round(&self, attempt: u32) -> Result<usize, StoreError> {
+    async fn rounds(&self, attempt: u32) -> Result<usize, StoreError> {
+        let standard = self.round_of(STANDARD, attempt).await?;
+        Ok(standard + self.round_of(MARK, attempt).await?)
+    }
+
+    async fn round_of(&self, mark: &str, attempt: u32) -> Result<usize, StoreError> {
         let store = self.pipeline.store();
-        if store.read().await?.get(MARK).is_none() {
-            self.take_over().await?;
+        if store.read().await?.get(mark).is_none() {
+            self.take_over(mark).await?;
         }
-        let waiting: Vec<Arc<Record>> = store.read().await?.range(WAITING).cloned().collect();
+        let prefix = format!("{mark}/");
+        let waiting: Vec<Arc<Record>> = store.read().await?.range(&prefix).cloned().collect();
+        let needs = |it: &Arc<Record>| {
+            serde_json::from_slice(&it.value).is_ok_and(|it| shipped::is_needed_by(&it))
+        };
+        if waiting.iter().any(needs) {
+            // What fails is told and tried again there. Whose kind is missing waits; the others do not wait with it.
+            let _ = crate::shipped::ensure(&self.pipeline).await;
+        }
         let mut left = 0;
         for record in waiting {
             left += usize::from(!self.settle(&record, attempt).await?);
@@ -109,21 +124,22 @@ impl Maker {
     }
 
     /// Puts the config's manifests where every leader finds them. Of several configs the first leader's counts.
-    async fn take_over(&self) -> Result<(), StoreError> {
+    async fn take_over(&self, mark: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Value>().unwrap_or_else(|reason| {
             tracing::error!(reason, "the config's manifests cannot be read");
             Vec::new()
         });
+        let documents = if mark == STANDARD { standard::documents(&documents) } else { documents };
         let count = documents.len();
         let put =
             |key: String, value: Vec<u8>| Operation::Put { key: key.into(), value: value.into() };
-        let mark = put(MARK.to_owned(), count.to_string().into_bytes());
+        let marked = put(mark.to_owned(), count.to_string().into_bytes());
         let waiting = documents.iter().enumerate().map(|(number, document)| {
-            put(format!("{WAITING}{number:04}"), document.to_string().into_bytes())
+            put(format!("{mark}/{number:04}"), document.to_string().into_bytes())
         });
-        let operations = std::iter::once(mark).chain(waiting).collect();
-        self.transact(vec![Guard::Absent(MARK.into())], operations).await?;
-        if count > 0 {
+        let operations = std::iter::once(marked).chain(waiting).collect();
+        self.transact(vec![Guard::Absent(mark.into())], operations).await?;
+        if count > 0 && mark == MARK {
             tracing::info!(count, "the cluster makes what its config has for it");
         }
         Ok(())

@@ -14,10 +14,13 @@ use std::time::SystemTime;
 use podium_agent::Census;
 use podium_api::machines::MetricsPage;
 use podium_dns::{Observed, Source};
+use podium_gateway::control::Order;
 use podium_shipper::Shipper;
 use podium_telemetry::{Page, containers, machine, process};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
+
+use crate::gateway;
 
 /// See the module.
 pub(crate) struct Pages {
@@ -25,6 +28,8 @@ pub(crate) struct Pages {
     pub(crate) census: Box<dyn Fn() -> Census + Send + Sync>,
     pub(crate) dns: Arc<Observed>,
     pub(crate) shipper: Arc<Shipper>,
+    /// Up to which revision the service table is programmed.
+    pub(crate) programmed: Box<dyn Fn() -> u64 + Send + Sync>,
     /// One page is written at a time: those who ask do not take all threads.
     pub(crate) turn: Arc<Mutex<()>>,
 }
@@ -32,6 +37,11 @@ pub(crate) struct Pages {
 impl Pages {
     pub(crate) async fn text(self: Arc<Self>, which: MetricsPage) -> io::Result<String> {
         let turn = Arc::clone(&self.turn).lock_owned().await;
+        let told = match which {
+            MetricsPage::Gateway => gateway::process::ask(&Order::Metrics).await?,
+            MetricsPage::GatewayLog => gateway::process::ask(&Order::Log).await?,
+            _ => String::new(),
+        };
         let write = move || {
             let (_turn, mut page) = (turn, Page::default());
             match which {
@@ -45,6 +55,7 @@ impl Pages {
                     machine::write(&mut page, Path::new("/proc"), now);
                 }
                 MetricsPage::Names => names(&mut page, &self.dns),
+                MetricsPage::Gateway | MetricsPage::GatewayLog => return told,
             }
             page.into_text()
         };
@@ -52,7 +63,7 @@ impl Pages {
     }
 
     fn agent(&self, page: &mut Page) {
-        let Census { groups, pod_starts, .. } = (self.census)();
+        let Census { groups, pod_starts, volumes, .. } = (self.census)();
         let pods = groups.iter().filter(|group| group.container.is_empty()).count();
         page.gauge("kubelet_node_name", "Which node this is.");
         page.count(&[("node", &self.shipper.node)], 1);
@@ -64,6 +75,13 @@ impl Pages {
             "From learning of a pod until it ran.",
         );
         page.times(&[], &pod_starts);
+        crate::claims::write_figures(page, &volumes);
+        page.gauge(
+            "podium_services_revision",
+            "The kernel serves Services as they were at this resourceVersion, or later.",
+        );
+        page.count(&[], (self.programmed)());
+        crate::filter::drops::write(page);
         self.shipper.write(page);
         process::write(page);
     }

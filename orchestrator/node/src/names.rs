@@ -16,8 +16,9 @@ use podium_link::Cidr;
 use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr::POD_CIDR;
 use podium_types::kinds::podium::stub_domain;
-use podium_types::object::list_at;
+use podium_types::object::{annotation, list_at};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -109,9 +110,10 @@ fn take<T>(known: &mut BTreeMap<Id, T>, news: &News, read: impl Fn(&Value) -> T)
     }
 }
 
-/// Those of a ServiceCIDR, of either family.
+/// Those of a ServiceCIDR, of either family, and what it says of pods.
 fn networks(range: &Value) -> Vec<Cidr> {
-    list_at(range, &["spec", "cidrs"]).iter().filter_map(|it| it.as_str()?.parse().ok()).collect()
+    let services = list_at(range, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
+    services.chain(annotation(range, POD_CIDR)).filter_map(|it| it.parse().ok()).collect()
 }
 
 fn upstreams(machine: &[IpAddr], stubs: &BTreeMap<Id, Vec<SocketAddr>>) -> Upstreams {

@@ -3,6 +3,8 @@
 //! Addresses come out of the node's part of the pod network, one after the other, so that an address rests as long as
 //! possible before another pod gets it. Who has which is written down before it is used. A record that is lost costs no pod
 //! its address as long as the kernel has its link.
+//!
+//! That is IPv4. A pod that is attached while the cluster has IPv6 also gets its address' twin ([`crate::families`]).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,13 +15,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, bail};
 use podium_agent::{BoxFuture, NetworkError, PodNetwork, PodRef};
-use podium_dataplane::{Dataplane, PodLink, link_name};
+use podium_dataplane::{Dataplane, FamilyConfig, PodLink, link_name};
 use podium_link::Cidr;
 use podium_store::StoreHandle;
 use serde::{Deserialize, Serialize};
 
-use crate::files;
 use crate::withdrawal::{self, Progress};
+use crate::{families, files};
 
 /// Shared with the part that programs services.
 pub(crate) type SharedDataplane = Arc<Mutex<Dataplane>>;
@@ -54,9 +56,16 @@ impl Addresses {
     }
 
     /// Takes in what the kernel has.
-    fn explain(&mut self, attached: BTreeMap<String, Ipv4Addr>) {
+    fn explain(&mut self, attached: BTreeMap<String, Vec<IpAddr>>) {
         let is_known = |link: &String| self.taken.keys().any(|pod| link_name(pod) == *link);
-        self.unexplained = attached.into_iter().filter(|(link, _)| !is_known(link)).collect();
+        let of_ipv4 = |address: IpAddr| match address {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(_) => None,
+        };
+        let unknown = attached.into_iter().filter(|(link, _)| !is_known(link));
+        self.unexplained = unknown
+            .filter_map(|(link, all)| Some((link, all.into_iter().find_map(of_ipv4)?)))
+            .collect();
     }
 
     /// Gives a pod back what it has in the kernel.
@@ -99,6 +108,12 @@ fn bounds(range: Cidr) -> anyhow::Result<(u32, u32)> {
     Ok((u32::from(network) + 2, u32::from(network) + (size - 2)))
 }
 
+/// A pod's address, and its twin if the cluster has IPv6.
+fn both(address: Ipv4Addr, ipv6: Option<FamilyConfig>) -> Vec<IpAddr> {
+    let twin = ipv6.and_then(|ipv6| ipv6.cluster_pods.twin(Cidr::v4(address, 32)));
+    std::iter::once(address.into()).chain(twin.map(|twin| twin.address)).collect()
+}
+
 /// Pods on the data path.
 pub(crate) struct Network {
     dataplane: SharedDataplane,
@@ -124,6 +139,10 @@ impl Network {
         addresses.explain(attached.context("look for pods' links")?);
         let addresses = Arc::new(Mutex::new(addresses));
         Ok(Self { dataplane, range, file, addresses, store, progress })
+    }
+
+    fn ipv6(&self) -> Option<FamilyConfig> {
+        families::ipv6(&self.store.local(), self.range)
     }
 
     /// Runs `work` where it may block.
@@ -156,11 +175,23 @@ fn release(
     addresses: &mut Addresses,
     file: &Path,
     pod: &str,
+    ipv6: Option<FamilyConfig>,
 ) -> anyhow::Result<()> {
     let Some(address) = addresses.taken.get(pod).copied() else { return Ok(()) };
-    dataplane.detach_pod(&link_name(pod), address)?;
+    disconnect(dataplane, &link_name(pod), address, ipv6)?;
     addresses.taken.remove(pod);
     save(addresses, file)
+}
+
+fn disconnect(
+    dataplane: &mut Dataplane,
+    link: &str,
+    address: Ipv4Addr,
+    ipv6: Option<FamilyConfig>,
+) -> anyhow::Result<()> {
+    // An earlier node may have given the pod a twin, and this one not have come to IPv6 yet.
+    ipv6.map(|ipv6| dataplane.add_family(ipv6)).transpose()?;
+    Ok(dataplane.detach_pod(link, &both(address, ipv6))?)
 }
 
 impl PodNetwork for Network {
@@ -169,31 +200,34 @@ impl PodNetwork for Network {
         pod: &'a PodRef,
         namespace: &'a Path,
     ) -> BoxFuture<'a, Result<Vec<IpAddr>, NetworkError>> {
-        let (uid, namespace) = (pod.uid.clone(), namespace.to_owned());
+        let (uid, namespace, ipv6) = (pod.uid.clone(), namespace.to_owned(), self.ipv6());
         Box::pin(self.blocking(move |dataplane, addresses, range, file| {
             let address = addresses.take(&uid, range)?;
             save(addresses, file)?;
             let opened = File::open(&namespace).with_context(|| namespace.display().to_string())?;
             let name = link_name(&uid);
-            let link = PodLink { name: &name, namespace: opened.as_fd(), address };
+            ipv6.map(|ipv6| dataplane.add_family(ipv6)).transpose()?;
+            let given = both(address, ipv6);
+            let link = PodLink { name: &name, namespace: opened.as_fd(), addresses: &given };
             if dataplane.attach_pod(&link).is_err() {
                 // A link of that name may lead into a namespace that is gone: the pod's sandbox was made anew.
-                dataplane.detach_pod(&name, address)?;
+                dataplane.detach_pod(&name, &given)?;
                 dataplane.attach_pod(&link)?;
             }
-            Ok(vec![IpAddr::V4(address)])
+            Ok(given)
         }))
     }
 
     fn detach<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, Result<(), NetworkError>> {
-        let uid = pod.uid.clone();
+        let (uid, ipv6) = (pod.uid.clone(), self.ipv6());
         Box::pin(self.blocking(move |dataplane, addresses, _, file| {
-            release(dataplane, addresses, file, &uid)
+            release(dataplane, addresses, file, &uid, ipv6)
         }))
     }
 
     fn reconcile<'a>(&'a self, pods: &'a [PodRef]) -> BoxFuture<'a, Result<(), NetworkError>> {
         let known: Vec<String> = pods.iter().map(|pod| pod.uid.clone()).collect();
+        let ipv6 = self.ipv6();
         Box::pin(self.blocking(move |dataplane, addresses, _, file| {
             if !addresses.unexplained.is_empty() {
                 known.iter().for_each(|uid| addresses.recover(uid));
@@ -201,9 +235,9 @@ impl PodNetwork for Network {
             }
             let gone: Vec<String> =
                 addresses.taken.keys().filter(|uid| !known.contains(uid)).cloned().collect();
-            gone.iter().try_for_each(|uid| release(dataplane, addresses, file, uid))?;
+            gone.iter().try_for_each(|uid| release(dataplane, addresses, file, uid, ipv6))?;
             while let Some((link, address)) = addresses.unexplained.first_key_value() {
-                dataplane.detach_pod(link, *address)?;
+                disconnect(dataplane, link, *address, ipv6)?;
                 addresses.unexplained.pop_first();
             }
             Ok(())
@@ -258,7 +292,8 @@ mod tests {
         assert!(!file.exists() && file.with_extension("damaged").exists());
         let range = range("10.244.0.0/24");
         let (one, two) = (Ipv4Addr::new(10, 244, 0, 2), Ipv4Addr::new(10, 244, 0, 3));
-        addresses.explain([(link_name("one"), one), (link_name("two"), two)].into());
+        let attached = |pod, address: Ipv4Addr| (link_name(pod), vec![address.into()]);
+        addresses.explain([attached("one", one), attached("two", two)].into());
         let new = addresses.take("new", range).expect("an address");
         assert!(new != one && new != two, "{new}");
         assert_eq!(addresses.take("two", range).expect("its address"), two);

@@ -10,17 +10,21 @@
 //! addresses, and of its links; it says up to which revision it has, and tries again what was refused. After a start it
 //! touches nothing until this node knows the cluster's present state: an old view would take tunnels away that are in use.
 //!
+//! Pods get the largest packet that passes between all machines: each says in its Machine where it has found a limit
+//! ([`crate::symptoms`]). A machine behind NAT is reached through the tunnel that it keeps open, by its peers' sessions too.
+//!
 //! The key that others encrypt to is made once and kept on STATE; [`Published`] is what the Machine object says of it.
 
 mod peers;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use podium_dataplane::FamilyConfig;
 use podium_dataplane::overlay::{Overlay, OverlayConfig, OverlayMode, PrivateKey};
 use podium_init::config::Overlay as Wanted;
 use podium_link::netlink::LinkWatch;
@@ -30,6 +34,7 @@ use podium_types::kind::resources;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
+use crate::families::{self, Families};
 use crate::files;
 use crate::follow::Follower;
 use crate::network::SharedDataplane;
@@ -84,13 +89,21 @@ impl Published {
     }
 
     /// Writes the fields that are the overlay's into a Machine's spec; says whether one was different.
-    pub(crate) fn write(&self, spec: &mut Map<String, Value>, addresses: &[IpAddr]) -> bool {
+    pub(crate) fn write(
+        &self,
+        spec: &mut Map<String, Value>,
+        addresses: &[IpAddr],
+        path_mtu: Option<u16>,
+    ) -> bool {
         let endpoint = addresses.first().zip(self.port);
         let endpoint = endpoint.map(|(address, port)| SocketAddr::new(*address, port).to_string());
-        let fields = [("publicKey", self.public_key.clone()), ("endpoint", endpoint)];
+        let fields = [
+            ("publicKey", self.public_key.clone().map(Value::String)),
+            ("endpoint", endpoint.map(Value::String)),
+            ("pathMTU", path_mtu.map(Value::from)),
+        ];
         let mut different = false;
         for (field, value) in fields {
-            let value = value.map(Value::String);
             different |= spec.get(field) != value.as_ref();
             match value {
                 Some(value) => drop(spec.insert(field.to_owned(), value)),
@@ -110,6 +123,9 @@ pub(crate) struct Following {
     pub(crate) dataplane: SharedDataplane,
     /// The machine's own addresses, the one that others reach first.
     pub(crate) addresses: watch::Receiver<Vec<IpAddr>>,
+    pub(crate) families: watch::Receiver<Families>,
+    /// Told of the ways to machines behind NAT.
+    pub(crate) machines: Arc<podium_peer::Peers>,
     /// Told whether this kernel has what it takes. That it refuses what a single machine says of itself is another matter.
     pub(crate) works: watch::Sender<bool>,
 }
@@ -136,14 +152,20 @@ pub(crate) async fn run(mut following: Following) -> ! {
                 peers.nodes(&news);
             }
             Ok(()) = following.addresses.changed() => {}
+            Ok(()) = following.families.changed() => {}
             () = changed(&mut links) => {}
             () = tokio::time::sleep(RETRY), if refusals > 0 => {}
         }
-        let own = following.addresses.borrow_and_update().first().copied();
-        let (true, true, Some(own)) = (has_machines, has_nodes, own) else { continue };
+        let addresses = following.addresses.borrow_and_update().clone();
+        let (true, true, Some(&own)) = (has_machines, has_nodes, addresses.first()) else {
+            continue;
+        };
         // What has come of both kinds is in the table.
         let revision = machines.progress().min(nodes.progress());
-        let programmed = program(&overlay, &following.dataplane, own, peers.table()).await;
+        let ipv6 = families::ipv6(&following.store.local(), following.config.node_pods);
+        let mut table = peers.table(&addresses, ipv6.map(|it| it.cluster_pods));
+        following.machines.set_detours(std::mem::take(&mut table.detours));
+        let programmed = program(&overlay, &following.dataplane, (own, ipv6), table).await;
         following.works.send_replace(programmed.is_ok());
         let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
         refusals = if found.is_empty() { 0 } else { refusals + 1 };
@@ -195,7 +217,7 @@ fn watch_links() -> anyhow::Result<watch::Receiver<()>> {
 
 /// Waits until this node's view of the store is no older than this moment, as far as it can know. Where nobody leads it is taken as it
 /// is: pods reach each other all the same.
-async fn caught_up(store: &dyn StoreHandle) {
+pub(crate) async fn caught_up(store: &dyn StoreHandle) {
     loop {
         let status = store.status();
         // A node without a replica cannot ask, but what it gets at first is the whole of its share.
@@ -225,31 +247,29 @@ async fn changed(links: &mut watch::Receiver<()>) {
 async fn program(
     overlay: &Shared,
     dataplane: &SharedDataplane,
-    own: IpAddr,
+    (own, ipv6): (IpAddr, Option<FamilyConfig>),
     table: Table,
 ) -> anyhow::Result<String> {
     let (overlay, dataplane) = (Arc::clone(overlay), Arc::clone(dataplane));
     let done = tokio::task::spawn_blocking(move || {
         let mut problems = table.ignored;
-        let applied = overlay
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .apply(own, &table.peers)
-            .map_err(anyhow::Error::from)?;
+        let mut overlay = overlay.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(ipv6) = ipv6 {
+            // IPv4 does not wait for what fails here.
+            let added = dataplane.lock().unwrap_or_else(PoisonError::into_inner).add_family(ipv6);
+            problems.extend(added.err().map(|error| format!("IPv6: {:#}", anyhow!(error))));
+            overlay.add_ipv6(ipv6.cluster_pods);
+        }
+        overlay.set_underlay(table.underlay);
+        let applied = overlay.apply(own, &table.peers).map_err(anyhow::Error::from)?;
         problems.extend(applied.refused.into_iter().map(|it| format!("{:#}", anyhow!(it))));
         if applied.changed > 0 {
             let (peers, changed, mtu) = (table.peers.len(), applied.changed, applied.mtu_bytes);
             tracing::info!(peers, changed, mtu, "the way to other nodes' pods has changed");
         }
-        let nodes: BTreeSet<Ipv4Addr> = table
-            .peers
-            .values()
-            .flat_map(|peer| &peer.addresses)
-            .filter_map(|address| match address {
-                IpAddr::V4(address) => Some(*address),
-                IpAddr::V6(_) => None,
-            })
-            .collect();
+        // No answer would find its way through NAT to a pod's own address.
+        let peers = table.peers.values().filter(|_| !table.underlay.behind_nat);
+        let nodes: BTreeSet<IpAddr> = peers.flat_map(|peer| &peer.addresses).copied().collect();
         let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
         dataplane.apply_nodes(&nodes)?;
         dataplane.apply_mtu(applied.mtu_bytes)?;
@@ -288,13 +308,17 @@ mod tests {
             ("publicKey".to_owned(), json!("of another mode")),
         ]);
         let first = [IpAddr::from([10, 77, 0, 11])];
-        assert!(published.write(&mut spec, &first));
-        assert!(!published.write(&mut spec, &first));
+        assert!(published.write(&mut spec, &first, None));
+        assert!(!published.write(&mut spec, &first, None));
         assert_eq!(
             Value::Object(spec.clone()),
             json!({"identityKey": "k", "endpoint": "10.77.0.11:4789"})
         );
-        assert!(published.write(&mut spec, &[IpAddr::from([10, 77, 0, 12])]));
-        assert_eq!(spec["endpoint"], "10.77.0.12:4789");
+        assert!(published.write(&mut spec, &[IpAddr::from([10, 77, 0, 12])], Some(1400)));
+        assert_eq!(
+            (&spec["endpoint"], &spec["pathMTU"]),
+            (&json!("10.77.0.12:4789"), &json!(1400))
+        );
+        assert!(published.write(&mut spec, &first, None) && !spec.contains_key("pathMTU"));
     }
 }

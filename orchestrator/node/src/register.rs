@@ -3,6 +3,7 @@
 //! Nothing here beats: heartbeats never enter the log. The objects are written when they differ from the truth, and the
 //! Ready condition says what the parts of this process say.
 
+mod cloud;
 mod marks;
 
 use std::net::IpAddr;
@@ -26,7 +27,7 @@ use crate::overlay::Published;
 use crate::sinks;
 use crate::symptoms::Finding;
 use crate::tokens;
-use podium_api::client::{Refusal, SharedClient};
+use podium_api::client::{Enrolment, Refusal, SharedClient};
 
 pub(crate) use marks::Marks;
 
@@ -106,8 +107,12 @@ pub(crate) struct Registration {
     /// What its hardware and its config say of the Node. A taint cannot be taken back, so they wait until the config stays.
     pub(crate) marks: Marks,
     pub(crate) config_stays: watch::Receiver<bool>,
+    /// Whether a cloud's controller-manager completes the Node.
+    pub(crate) in_cloud: bool,
     /// What is wrong with the machine: a condition each, for as long as it is so.
     pub(crate) findings: watch::Receiver<Vec<Finding>>,
+    /// The largest packet that reaches its neighbours, while that is less than its link claims.
+    pub(crate) path_mtu: watch::Receiver<Option<u16>>,
 }
 
 impl Registration {
@@ -134,6 +139,7 @@ impl Registration {
                 Ok(()) = self.os.changed() => {}
                 Ok(()) = self.config_stays.changed() => {}
                 Ok(()) = self.findings.changed() => {}
+                Ok(()) = self.path_mtu.changed() => {}
             }
         }
     }
@@ -171,7 +177,9 @@ impl Registration {
 
     async fn mark(&self, key: &ObjectKey) -> Result<(), Refusal> {
         let Some(mut node) = self.client.get(key).await? else { return Ok(()) };
-        if !*self.config_stays.borrow() || !self.marks.put_on(&mut node) {
+        let provided = self.in_cloud && cloud::provide(&mut node, &self.addresses.borrow());
+        let marked = *self.config_stays.borrow() && self.marks.put_on(&mut node);
+        if !provided && !marked {
             return Ok(());
         }
         let step = Step::Update { key: key.clone(), subresource: None, object: node };
@@ -190,7 +198,8 @@ impl Registration {
             return Err(Status::not_found(&key.resource, &key.name).into());
         };
         let spec = object::map_of(&mut present).entry("spec").or_insert_with(|| json!({}));
-        if !self.overlay.write(object::map_of(spec), addresses) {
+        let path_mtu = *self.path_mtu.borrow();
+        if !self.overlay.write(object::map_of(spec), addresses, path_mtu) {
             return Ok(());
         }
         let step = Step::Update { key: key.clone(), subresource: None, object: present };
@@ -215,6 +224,14 @@ impl Registration {
             return Err(Status::not_found(&key.resource, &key.name).into());
         };
         keep_extended(&present["status"], &mut status);
+        keep_volumes(&present["status"], &mut status);
+        // Of a Machine; `crate::disks` writes it.
+        if let Some(room) = present["status"].get("room") {
+            status["room"] = room.clone();
+        }
+        if self.in_cloud && key.resource == resources::NODES {
+            cloud::keep(&present, &mut status);
+        }
         if present.get("status") == Some(&status) {
             return Ok(());
         }
@@ -262,10 +279,12 @@ impl Registration {
             .iter()
             .map(|(names, bytes)| json!({"names": names, "sizeBytes": bytes}))
             .collect();
+        let mut spec = Enrolment::node_spec(&self.name, self.in_cloud);
+        (spec["podCIDR"], spec["podCIDRs"]) = (json!(self.pod_cidr), json!([self.pod_cidr]));
         json!({
             "apiVersion": "v1", "kind": "Node",
             "metadata": {"name": self.name, "labels": labels},
-            "spec": {"podCIDR": self.pod_cidr, "podCIDRs": [self.pod_cidr], "providerID": format!("podium://{}", self.name)},
+            "spec": spec,
             "status": {
                 "addresses": node_addresses(&self.name, addresses),
                 "capacity": facts.capacity,
@@ -344,6 +363,15 @@ fn keep_extended(present: &Value, status: &mut Value) {
     for (name, amount) in all.filter(|(name, _)| is_extended(name)) {
         status["capacity"][name] = amount.clone();
         status["allocatable"][name] = amount.clone();
+    }
+}
+
+/// Which volumes a node may open the leader says, and which it has open its agent, each when that changes.
+fn keep_volumes(present: &Value, status: &mut Value) {
+    for field in ["volumesAttached", "volumesInUse"] {
+        if let Some(volumes) = present.get(field) {
+            status[field] = volumes.clone();
+        }
     }
 }
 

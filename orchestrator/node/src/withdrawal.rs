@@ -2,7 +2,7 @@
 //! [`podium_control::withdrawal`]; how far tables are travels on the sessions of beats ([`crate::heartbeat`]).
 //!
 //! ```text
-//!  services ── programmed ──► Progress ── at once, but seldom enough ──► Progress of each voter
+//!  services, gateway ───────► Progress ── at once, but seldom enough ──► Progress of each voter
 //!  agent ◄──── withdrawn ──── Progress ◄── everywhere, while a pod waits ────────┘
 //! ```
 //!
@@ -43,6 +43,8 @@ pub(crate) struct Progress {
     name: String,
     machines: watch::Receiver<Directory>,
     own: watch::Sender<Standing>,
+    /// How far the service table is, and how far the gateway; the node is as far as both are.
+    parts: watch::Sender<[u64; 2]>,
     /// As nodes tell a voter; on others they tell nothing, and nothing follows from it.
     tables: Mutex<Tables>,
     everywhere: watch::Sender<u64>,
@@ -55,6 +57,7 @@ impl Progress {
             name: name.to_owned(),
             machines,
             own: watch::Sender::default(),
+            parts: watch::Sender::new([0, u64::MAX]),
             tables: Mutex::default(),
             everywhere: watch::Sender::default(),
         })
@@ -62,14 +65,34 @@ impl Progress {
 
     /// This node's service table holds what the store does at this revision.
     pub(crate) fn programmed(&self, revision: u64) {
-        self.own
-            .send_if_modified(|own| std::mem::replace(&mut own.programmed, revision) != revision);
-        self.told(&self.name, revision);
+        self.advance(|[services, _]| *services = revision);
+    }
+
+    /// This node's gateway has the endpoints of this revision; one without routes has those of all.
+    pub(crate) fn routed(&self, revision: u64) {
+        self.advance(|[_, gateway]| *gateway = revision);
+    }
+
+    fn advance(&self, change: impl FnOnce(&mut [u64; 2])) {
+        self.parts.send_modify(|parts| {
+            change(parts);
+            let revision = parts[0].min(parts[1]);
+            if revision > self.own.borrow().programmed {
+                self.own.send_modify(|own| own.programmed = revision);
+                self.told(&self.name, revision);
+            }
+        });
+    }
+
+    /// Returns when the service table has been programmed once.
+    pub(crate) async fn first_programmed(&self) {
+        // The sender is in what is borrowed.
+        let _ = self.parts.subscribe().wait_for(|[services, _]| *services > 0).await;
     }
 
     /// How far this node's service table is.
     pub(crate) fn own(&self) -> u64 {
-        self.own.borrow().programmed
+        self.parts.borrow()[0]
     }
 
     /// A node has told how far its table is.
@@ -214,4 +237,23 @@ fn read(store: &dyn StoreHandle, pod: &PodRef) -> Option<Pod> {
     let key = ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone());
     let object: Pod = serde_json::from_slice(&store.local().get(&key.storage_key())?.value).ok()?;
     (PodRef::of(&object) == *pod).then_some(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_no_further_than_its_gateway_and_never_goes_back() {
+        let progress = Progress::new("n1", watch::channel(Directory::default()).1);
+        let told = || progress.own.borrow().programmed;
+        progress.programmed(5);
+        progress.routed(0);
+        progress.programmed(9);
+        assert_eq!((told(), progress.own()), (5, 9));
+        progress.routed(7);
+        assert_eq!(told(), 7);
+        progress.routed(u64::MAX);
+        assert_eq!(told(), 9);
+    }
 }

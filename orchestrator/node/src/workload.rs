@@ -2,13 +2,22 @@
 
 use std::sync::Arc;
 
+use futures::future::select_all;
 use podium_agent::{Agent, Change};
 use podium_store::{Record, StoreHandle, WatchEvent};
-use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey};
 
 use crate::follow::{Follower, News};
+
+/// What the volumes of claims depend on, besides Secrets and the node's own Node.
+const STORAGE: [GroupResource; 4] = [
+    resources::PERSISTENT_VOLUME_CLAIMS,
+    resources::PERSISTENT_VOLUMES,
+    resources::VOLUME_ATTACHMENTS,
+    resources::CSI_DRIVERS,
+];
 
 /// Tells the agent about pods and what they refer to; never returns.
 pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String) -> ! {
@@ -17,11 +26,16 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String)
     let mut config_maps = follow(resources::CONFIG_MAPS);
     let mut secrets = follow(resources::SECRETS);
     let mut trust_bundles = follow(resources::CLUSTER_TRUST_BUNDLES);
+    let mut storage = STORAGE.map(follow);
+    let own = ObjectKey::new(resources::NODES, "", &node).storage_key();
+    let mut own = Follower::new(Arc::clone(&store), own);
     loop {
+        let of_storage = storage.iter_mut().chain([&mut own]).map(|it| Box::pin(it.next()));
         let changes = tokio::select! {
             news = watched.next() => pods(&node, &news),
             news = config_maps.next() => named(&news, |namespace, name| Change::ConfigMap { namespace, name }),
             news = secrets.next() => named(&news, |namespace, name| Change::Secret { namespace, name }),
+            (news, ..) = select_all(of_storage) => keys(&news).map(Change::Storage).collect(),
             _ = trust_bundles.next() => vec![Change::TrustBundles],
         };
         for change in changes {
@@ -68,12 +82,13 @@ fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
 
 /// The agent reads what it needs; it is only told which names to look at again.
 fn named(news: &News, change: impl Fn(String, String) -> Change) -> Vec<Change> {
+    keys(news).map(|key| change(key.namespace, key.name)).collect()
+}
+
+fn keys(news: &News) -> impl Iterator<Item = ObjectKey> {
     let keys: Vec<&str> = match news {
         News::All(records) => records.iter().map(|record| &*record.key).collect(),
         News::Changes(events) => events.iter().map(|event| &*event.key).collect(),
     };
-    keys.into_iter()
-        .filter_map(ObjectKey::parse)
-        .map(|key| change(key.namespace, key.name))
-        .collect()
+    keys.into_iter().filter_map(ObjectKey::parse)
 }

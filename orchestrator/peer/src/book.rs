@@ -11,7 +11,7 @@ use std::time::Duration;
 use podium_forming::Fingerprint;
 
 /// Machines times addresses, with room; whoever floods it pushes out only what does not work.
-const ADDRESSES_MAX: usize = 256;
+const ADDRESSES_MAX: usize = 512;
 /// How many addresses of one machine are tried and told.
 pub(crate) const PER_MACHINE_MAX: usize = 8;
 

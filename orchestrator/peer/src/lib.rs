@@ -43,6 +43,7 @@ pub mod setup;
 mod tls;
 
 pub use identity::{IdentityError, NodeKey};
+pub use listen::bind;
 pub use pace::Pace;
 pub use peers::{Config, Peers, Services, StartError};
 pub use pinned::Pinned;

@@ -5,12 +5,14 @@
 //! machines of this cluster were found have places of their own.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use podium_forming::Fingerprint;
 use podium_limits::{Bounds, Place, Shares, Strangers};
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -29,6 +31,11 @@ const EXPECTED: Bounds = Bounds { all: 256, each: 16 };
 const KNOWN: Bounds = Bounds { all: 1024, each: 256 };
 /// After an error of accept: for a connection that was closed to be gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+/// Connections that wait to be accepted; the kernel takes no more than `somaxconn` allows.
+const BACKLOG: i32 = 1024;
+/// The most bytes of a TCP segment between machines: with its headers the least MTU of IPv6. So what keeps the cluster together does
+/// not stall where large packets vanish, and can tell of that.
+pub(crate) const SEGMENT_BYTES: u32 = 1220;
 
 type Closer = oneshot::Sender<Infallible>;
 
@@ -66,6 +73,28 @@ impl Doorstep {
     fn make_room(&self) -> bool {
         self.strangers.close_one() || self.expected.close_one()
     }
+}
+
+/// Listens at an address. One that is unspecified stands for all of both families, where the kernel has both; clients of IPv4 then
+/// seem to have addresses of IPv6, of which [`IpAddr::to_canonical`] makes their own.
+///
+/// # Errors
+/// The port is taken, mostly.
+pub fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
+    let both = address.ip().is_unspecified().then(|| Socket::new(Domain::IPV6, Type::STREAM, None));
+    let socket = match both {
+        Some(Ok(socket)) => {
+            socket.set_only_v6(false)?;
+            address.set_ip(Ipv6Addr::UNSPECIFIED.into());
+            socket
+        }
+        Some(Err(_)) | None => Socket::new(Domain::for_address(address), Type::STREAM, None)?,
+    };
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
 }
 
 /// Accepts for ever; the connections end with it.
@@ -119,6 +148,7 @@ async fn serve(
     identified: impl FnOnce(),
 ) {
     let Ok(remote) = stream.peer_addr() else { return };
+    let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
     let secured = match timeout(shared.pace.connect, shared.tls.accept(stream, remote)).await {
         Ok(Ok(secured)) => secured,
         Ok(Err(error)) => return tracing::debug!(%remote, %error, "a handshake failed"),
@@ -172,6 +202,17 @@ mod tests {
         assert_eq!(strangers.iter_mut().map(open).filter(|open| *open).count(), STRANGERS.all);
         assert!(doorstep.make_room());
         assert_eq!(strangers.iter_mut().map(open).filter(|open| *open).count(), STRANGERS.all - 1);
+    }
+
+    #[tokio::test]
+    async fn a_listener_for_all_addresses_is_reached_by_both_families() {
+        let listener = bind(SocketAddr::from(([0; 4], 0))).expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        for address in [IpAddr::from([127, 0, 0, 1]), Ipv6Addr::LOCALHOST.into()] {
+            let _client = TcpStream::connect((address, port)).await.expect("connected");
+            let (_, from) = listener.accept().await.expect("accepted");
+            assert_eq!(from.ip().to_canonical(), address);
+        }
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use podium_forming::{
     Fingerprint, Heard, Hearing, Hello, Joined, MachineIdentity, MemberSet, Order,
 };
 use podium_store::{MemberId, Message, Transport};
-use tokio::net::TcpListener;
+use socket2::SockRef;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -170,6 +170,8 @@ impl fmt::Debug for Shared {
 #[derive(Debug)]
 pub struct Peers {
     shared: Arc<Shared>,
+    /// See [`Peers::set_detours`].
+    detours: Mutex<BTreeMap<Fingerprint, IpAddr>>,
     tasks: AbortHandle,
     local: SocketAddr,
 }
@@ -180,8 +182,9 @@ impl Peers {
     /// # Errors
     /// When the port cannot be listened to.
     pub async fn start(config: Config, services: Arc<dyn Services>) -> Result<Self, StartError> {
-        let listener = TcpListener::bind(config.listen)
-            .await
+        let listener = listen::bind(config.listen)
+            // Connections inherit it, and tell the other end.
+            .and_then(|it| SockRef::from(&it).set_tcp_mss(listen::SEGMENT_BYTES).map(|()| it))
             .map_err(|source| StartError::Listen { address: config.listen, source })?;
         let local = listener.local_addr().unwrap_or(config.listen);
         let mut epoch = [0; 8];
@@ -223,7 +226,7 @@ impl Peers {
             tasks.spawn(discover::run(Arc::clone(&shared), local.port()));
         }
         let tasks = tokio::spawn(async move { while tasks.join_next().await.is_some() {} });
-        Ok(Self { shared, tasks: tasks.abort_handle(), local })
+        Ok(Self { shared, detours: Mutex::default(), tasks: tasks.abort_handle(), local })
     }
 
     /// Says this from now on, and at once if it is news.
@@ -273,8 +276,17 @@ impl Peers {
     /// # Errors
     /// Why it cannot be reached.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, String> {
-        let addresses = self.shared.book().of(&Fingerprint::of(to));
+        let key = Fingerprint::of(to);
+        let mut addresses = self.shared.book().of(&key);
+        let detour = self.detours.lock().unwrap_or_else(PoisonError::into_inner).get(&key).copied();
+        addresses.extend(detour.map(|address| SocketAddr::new(address, self.shared.port)));
         self.shared.reach(to, &addresses, protocol).await.map(Session::from)
+    }
+
+    /// Further addresses for [`Peers::open`], of machines that cannot be reached at their own. They are told to nobody, and neither
+    /// hellos nor the store go by them.
+    pub fn set_detours(&self, detours: BTreeMap<Fingerprint, IpAddr>) {
+        *self.detours.lock().unwrap_or_else(PoisonError::into_inner) = detours;
     }
 
     /// The store's way to its other members.

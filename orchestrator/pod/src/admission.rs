@@ -29,26 +29,11 @@ pub struct NodeRoom {
 /// Takes the pod or says why not.
 ///
 /// # Errors
-/// The first of: something in the spec that this node cannot do, too little of a resource, a host port that is taken.
+/// The first of: too little of a resource, a host port that is taken.
 pub fn admit(pod: &Pod, room: &NodeRoom) -> Result<(), Refusal> {
     let Some(spec) = &pod.spec else { return Ok(()) };
-    supported(spec)?;
     fits(pod, room)?;
     ports_free(spec, room)
-}
-
-fn supported(spec: &PodSpec) -> Result<(), Refusal> {
-    let refuse =
-        |what: String| Err(Refusal { reason: "UnsupportedPodSpec".to_owned(), message: what });
-    for container in spec.init_containers.iter().flatten().chain(&spec.containers) {
-        let name = &container.name;
-        if container.volume_devices.as_ref().is_some_and(|devices| !devices.is_empty()) {
-            return refuse(format!(
-                "spec.containers{{{name}}}.volumeDevices: block volumes are not supported"
-            ));
-        }
-    }
-    Ok(())
 }
 
 fn fits(pod: &Pod, room: &NodeRoom) -> Result<(), Refusal> {
@@ -79,9 +64,15 @@ pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -
 const MACHINE_PORTS: [(&str, i32); 6] =
     [("TCP", 6443), ("TCP", 6444), ("UDP", 6444), ("UDP", 51820), ("UDP", 4789), ("UDP", 68)];
 
+/// Whether the machine itself needs this port on its addresses.
+#[must_use]
+pub fn is_machine_port(protocol: &str, port: i32) -> bool {
+    MACHINE_PORTS.contains(&(protocol, port))
+}
+
 fn ports_free(spec: &PodSpec, room: &NodeRoom) -> Result<(), Refusal> {
     let mut led_away = host_ports(spec).into_iter().filter(|_| spec.host_network != Some(true));
-    if let Some(own) = led_away.find(|it| MACHINE_PORTS.contains(&(&it.protocol, it.port))) {
+    if let Some(own) = led_away.find(|it| is_machine_port(&it.protocol, it.port)) {
         let message = format!("hostPort {}/{} is the machine's own", own.port, own.protocol);
         return Err(Refusal { reason: "NodePorts".to_owned(), message });
     }
@@ -169,13 +160,5 @@ mod tests {
         for other in [with(80, "0.0.0.0", "TCP"), with(6443, "", "TCP")] {
             assert_eq!(admit(&other, &room).expect_err("a port that is taken").reason, "NodePorts");
         }
-    }
-
-    #[test]
-    fn what_is_not_implemented_is_refused_in_words() {
-        let spec = json!({"containers": [{"name": "c", "volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]}]});
-        let refusal = admit(&pod(spec), &room(&[])).expect_err("an unsupported spec");
-        assert_eq!(refusal.reason, "UnsupportedPodSpec");
-        assert!(refusal.message.contains("not supported"), "{}", refusal.message);
     }
 }

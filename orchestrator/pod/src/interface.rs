@@ -176,6 +176,11 @@ pub enum PodEvent {
         /// The volume and the cause, for the event.
         message: String,
     },
+    /// The same, as a volume is not attached to the node.
+    VolumesNotAttached {
+        /// Why, for people.
+        message: String,
+    },
     /// Answers [`PodCommand::StartSandbox`].
     SandboxStarted,
     /// Answers [`PodCommand::StartSandbox`].
@@ -188,6 +193,11 @@ pub enum PodEvent {
     /// Answers [`PodCommand::AttachNetwork`].
     NetworkAttached {
         /// The pod's addresses, the primary first; the node's own for a pod on the host's network.
+        addresses: Vec<IpAddr>,
+    },
+    /// The node has other addresses now.
+    NodeMoved {
+        /// See [`crate::Settings::host_addresses`].
         addresses: Vec<IpAddr>,
     },
     /// Answers [`PodCommand::AttachNetwork`].

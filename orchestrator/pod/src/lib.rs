@@ -63,7 +63,7 @@ use jiff::Timestamp;
 use podium_types::Now;
 use podium_types::k8s::api::core::v1::{self as core, Pod, PodStatus};
 
-pub use admission::{NodeRoom, Refusal, admit};
+pub use admission::{NodeRoom, Refusal, admit, is_machine_port};
 pub use ephemeral::{container_named, ephemeral_containers};
 pub use interface::{
     Exit, Hook, ImageFacts, Instance, Occurrence, PodCommand, PodEvent, ProbeKind, ProbeOutcome,
@@ -287,8 +287,12 @@ impl PodLifecycle {
                 self.on_setup_done(setup::Done::Network(addresses));
                 self.persist(now, out);
             }
+            PodEvent::NodeMoved { addresses } => self.on_node_moved(addresses, now, out),
             PodEvent::VolumesFailed { message } => {
                 self.on_setup_failed(setup::Failed::Volumes, &message, now, out);
+            }
+            PodEvent::VolumesNotAttached { message } => {
+                self.on_setup_failed(setup::Failed::Attachment, &message, now, out);
             }
             PodEvent::SandboxFailed { message } => {
                 self.on_setup_failed(setup::Failed::Sandbox, &message, now, out);

@@ -8,11 +8,13 @@
 //!
 //! - A pod that is here is asked to leave when the API has it no more, and forgotten when nothing of it is left.
 //! - What an earlier run or boot has left is continued or taken down, never ignored.
+//! - A pod that the API has runs, also if a first list was too old to have it ([`NodePods::returned`]).
 
 mod queue;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +58,8 @@ pub struct NodePods {
     allocatable: Resources,
     /// By uid.
     pods: BTreeMap<String, Entry>,
+    /// See [`Self::returned`].
+    returned: Vec<Arc<Pod>>,
     /// All pods of the first list are in it.
     complete: bool,
     /// The node is going down; no pod is taken any more.
@@ -68,13 +72,16 @@ struct Entry {
     queue: CommandQueue,
     /// What the pod's spec takes from other objects.
     references: References,
+    /// The pod, if it was taken for gone and the API has it after all.
+    returning: Option<Arc<Pod>>,
 }
 
 impl NodePods {
     /// A node whose pods are not known yet.
     #[must_use]
     pub fn new(settings: Settings, allocatable: Resources) -> Self {
-        Self { settings, allocatable, pods: BTreeMap::new(), complete: false, stopping: false }
+        let (pods, returned) = (BTreeMap::new(), Vec::new());
+        Self { settings, allocatable, pods, returned, complete: false, stopping: false }
     }
 
     /// Takes all pods that the API has for this node; others are gone from it. `left` is what was found on the node before
@@ -129,6 +136,12 @@ impl NodePods {
         });
     }
 
+    /// The pods that were taken down because a list did not have them, and that the API has after all: a member that has lost its
+    /// power starts from a state that may be a moment old. Nothing is left of them now, and they are to be desired anew.
+    pub fn returned(&mut self) -> Vec<Arc<Pod>> {
+        std::mem::take(&mut self.returned)
+    }
+
     /// Notes that the API has no pod of this name for this node.
     pub fn remove(&mut self, now: Now, namespace: &str, name: &str, out: &mut Vec<NodeCommand>) {
         self.remove_others(now, (Some(namespace), Some(name)), None, out);
@@ -151,6 +164,12 @@ impl NodePods {
     /// Notes that a ClusterTrustBundle is new, changed or gone.
     pub fn refresh_trust(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         self.step_all(now, &PodEvent::ReferencesChanged, out, |it| it.references.trust_bundles);
+    }
+
+    /// Notes that the node has other addresses.
+    pub fn move_to(&mut self, now: Now, addresses: Vec<IpAddr>, out: &mut Vec<NodeCommand>) {
+        self.settings.host_addresses.clone_from(&addresses);
+        self.step_all(now, &PodEvent::NodeMoved { addresses }, out, |_| true);
     }
 
     /// Takes what came of a pod's commands. An answer for a pod that is not here any more is ignored.
@@ -243,7 +262,8 @@ impl NodePods {
         let lifecycle = lifecycle(self.settings.clone(), &mut commands);
         let references = references_of(lifecycle.pod());
         let uid = uid_of(lifecycle.pod()).to_owned();
-        let mut entry = Entry { lifecycle, queue: CommandQueue::default(), references };
+        let mut entry =
+            Entry { lifecycle, queue: CommandQueue::default(), references, returning: None };
         entry.enqueue(&uid, commands, out);
         self.pods.insert(uid, entry);
     }
@@ -284,6 +304,11 @@ impl NodePods {
         {
             entry.references = references_of(pod);
         }
+        if let PodEvent::Desired(pod) = &event {
+            entry.returning = entry.lifecycle.removed.then(|| Arc::clone(pod));
+        } else if matches!(event, PodEvent::Removed) {
+            entry.returning = None;
+        }
         let mut commands = Vec::new();
         entry.lifecycle.step(now, event, &mut commands);
         entry.enqueue(uid, commands, out);
@@ -321,7 +346,7 @@ impl NodePods {
     fn drop_if_gone(&mut self, uid: &str) {
         let gone = |entry: &Entry| entry.lifecycle.is_gone() && entry.queue.is_idle();
         if self.pods.get(uid).is_some_and(gone) {
-            self.pods.remove(uid);
+            self.returned.extend(self.pods.remove(uid).and_then(|entry| entry.returning));
         }
     }
 }

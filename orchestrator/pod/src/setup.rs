@@ -18,10 +18,12 @@ use super::teardown::TeardownStep;
 use super::{Intent, PodLifecycle, Stage, container::monotonic_of, occurrence};
 
 /// The step of the setup that is next or under way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SetupStep {
     what: What,
     progress: Progress,
+    /// Why the volumes did not come at the last attempt.
+    obstacle: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,8 +35,13 @@ enum What {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    Due { at: Duration },
-    Running,
+    Due {
+        at: Duration,
+    },
+    /// `outdated`: something that the command may be missing has come since it began.
+    Running {
+        outdated: bool,
+    },
 }
 
 /// What a setup command brought about.
@@ -49,6 +56,8 @@ pub(super) enum Done {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failed {
     Volumes,
+    /// That for the volumes, as one is not attached to the node.
+    Attachment,
     Sandbox,
     Network,
 }
@@ -56,13 +65,22 @@ pub(super) enum Failed {
 impl SetupStep {
     /// The whole setup.
     pub(super) fn first() -> Self {
-        Self { what: What::Volumes, progress: Progress::Due { at: Duration::ZERO } }
+        Self::due(What::Volumes)
+    }
+
+    fn due(what: What) -> Self {
+        Self { what, progress: Progress::Due { at: Duration::ZERO }, obstacle: None }
+    }
+
+    /// Why the pod has not got its volumes, if that is what it waits for.
+    pub(super) fn obstacle(&self) -> Option<&str> {
+        self.obstacle.as_deref()
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
         match self.progress {
             Progress::Due { at } => Some(at),
-            Progress::Running => None,
+            Progress::Running { .. } => None,
         }
     }
 }
@@ -75,7 +93,7 @@ impl PodLifecycle {
         if at > now.monotonic {
             return false;
         }
-        step.progress = Progress::Running;
+        step.progress = Progress::Running { outdated: false };
         out.push(match step.what {
             What::Volumes => PodCommand::PrepareVolumes,
             What::Sandbox => PodCommand::StartSandbox,
@@ -84,9 +102,19 @@ impl PodLifecycle {
         false
     }
 
+    /// A pod on the node's network moves with it.
+    pub(super) fn on_node_moved(&mut self, to: Vec<IpAddr>, now: Now, out: &mut Vec<PodCommand>) {
+        let on_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
+        if on_host && self.sandbox_ready {
+            self.addresses.clone_from(&to);
+            self.persist(now, out);
+        }
+        self.settings.host_addresses = to;
+    }
+
     pub(super) fn on_setup_done(&mut self, done: Done) {
         let Stage::Setup(step) = &self.stage else { return };
-        if step.progress != Progress::Running {
+        if !matches!(step.progress, Progress::Running { .. }) {
             return;
         }
         let next = match (step.what, done) {
@@ -101,9 +129,7 @@ impl PodLifecycle {
         };
         self.retries.reset();
         self.stage = match next {
-            Some(what) => {
-                Stage::Setup(SetupStep { what, progress: Progress::Due { at: Duration::ZERO } })
-            }
+            Some(what) => Stage::Setup(SetupStep::due(what)),
             None => Stage::Active,
         };
     }
@@ -116,19 +142,23 @@ impl PodLifecycle {
         out: &mut Vec<PodCommand>,
     ) {
         let Stage::Setup(step) = &mut self.stage else { return };
-        let expected = match step.what {
-            What::Volumes => Failed::Volumes,
-            What::Sandbox => Failed::Sandbox,
-            What::Network => Failed::Network,
+        let what = match failed {
+            Failed::Volumes | Failed::Attachment => What::Volumes,
+            Failed::Sandbox => What::Sandbox,
+            Failed::Network => What::Network,
         };
-        if step.progress != Progress::Running || expected != failed {
+        let Progress::Running { outdated } = step.progress else { return };
+        if what != step.what {
             return;
         }
+        step.obstacle = (what == What::Volumes).then(|| message.to_owned());
         self.retries.raise(now.monotonic, now.monotonic);
         let delay = self.retries.current().map_or(SETUP.first, |(delay, _)| delay);
+        let delay = if outdated { Duration::ZERO } else { delay };
         step.progress = Progress::Due { at: now.monotonic.saturating_add(delay) };
         out.push(match failed {
             Failed::Volumes => occurrence::warning("FailedMount", message.to_owned()),
+            Failed::Attachment => occurrence::warning("FailedAttachVolume", message.to_owned()),
             Failed::Sandbox | Failed::Network => occurrence::warning(
                 "FailedCreatePodSandBox",
                 format!("Failed to create pod sandbox: {message}"),
@@ -138,8 +168,11 @@ impl PodLifecycle {
 
     /// Something that a failed step may have waited for is there: no need to wait for its delay.
     pub(super) fn retry_at_once(&mut self, now: Duration) {
-        if let Stage::Setup(SetupStep { progress: Progress::Due { at }, .. }) = &mut self.stage {
-            *at = (*at).min(now);
+        if let Stage::Setup(step) = &mut self.stage {
+            match &mut step.progress {
+                Progress::Due { at } => *at = (*at).min(now),
+                Progress::Running { outdated } => *outdated = step.what == What::Volumes,
+            }
         }
         for container in &mut self.containers {
             if let State::Refused { retry_at, .. } = &mut container.state {

@@ -272,6 +272,11 @@ impl PodLifecycle {
         };
         let waits =
             |reason: &str, message: Option<String>| (waiting(reason, message), before(ended));
+        if let (Stage::Setup(step), State::Waiting) = (&self.stage, &container.state)
+            && let Some(obstacle) = step.obstacle()
+        {
+            return waits(self.word_for_waiting(container), Some(obstacle.to_owned()));
+        }
         match &container.state {
             State::PostStart { run } | State::Running { run, .. } | State::Stopping { run, .. } => {
                 (running(run), before(container.previous.as_ref()))

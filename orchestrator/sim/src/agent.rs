@@ -142,7 +142,11 @@ impl Agent {
     /// Lets the node decide, and begins what it says.
     fn decide(&mut self, decide: impl FnOnce(&mut NodePods, Now, &mut Vec<NodeCommand>)) {
         let mut commands = Vec::new();
-        decide(&mut self.node, self.access.now(), &mut commands);
+        let now = self.access.now();
+        decide(&mut self.node, now, &mut commands);
+        for pod in self.node.returned() {
+            self.node.desire(now, pod, &mut commands);
+        }
         for NodeCommand { uid, command } in commands {
             self.begin(&uid, command);
         }

@@ -78,6 +78,8 @@ pub enum Load {
     Workloads,
     /// The same, and tenants ask for more than there is, beside a service that scales with its load.
     Tenants,
+    /// The same, and users ask for claims, which drivers and an administrator serve.
+    Claims,
     /// What makes a cluster of blank machines, and then as [`Load::Store`].
     Forming,
     /// The leader's controllers, and what chooses voters: machines are lost for good, and others come.
@@ -89,7 +91,7 @@ pub enum Load {
 impl Load {
     /// Whether nodes have agents.
     pub(crate) fn runs_pods(self) -> bool {
-        matches!(self, Self::Orchestrator | Self::Workloads | Self::Tenants)
+        matches!(self, Self::Orchestrator | Self::Workloads | Self::Tenants | Self::Claims)
     }
 }
 
@@ -100,6 +102,7 @@ impl fmt::Display for Load {
             Self::Orchestrator => "orchestrator",
             Self::Workloads => "workloads",
             Self::Tenants => "tenants",
+            Self::Claims => "claims",
             Self::Forming => "forming",
             Self::Voters => "voters",
             Self::Upgrade => "upgrade",

@@ -16,6 +16,7 @@ mod access;
 mod agent;
 pub mod cluster;
 pub mod disk;
+mod drivers;
 pub mod executor;
 pub mod fault;
 mod follow;

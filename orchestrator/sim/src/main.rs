@@ -47,6 +47,8 @@ enum Load {
     Workloads,
     /// The same with tenants that ask for too much, and an autoscaler.
     Tenants,
+    /// The same with claims, volumes and their drivers.
+    Claims,
     /// What makes a cluster of blank machines.
     Forming,
     /// What chooses the voters.
@@ -62,6 +64,7 @@ impl From<Load> for cluster::Load {
             Load::Orchestrator => Self::Orchestrator,
             Load::Workloads => Self::Workloads,
             Load::Tenants => Self::Tenants,
+            Load::Claims => Self::Claims,
             Load::Forming => Self::Forming,
             Load::Voters => Self::Voters,
             Load::Upgrade => Self::Upgrade,

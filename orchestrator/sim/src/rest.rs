@@ -6,7 +6,7 @@ use podium_types::ObjectKey;
 use serde_json::Value;
 
 use crate::agent::host::Host;
-use crate::rules::{Rules, controller, is_deleting, is_over, number, text};
+use crate::rules::{Rules, balancer, controller, is_deleting, is_over, number, text};
 
 /// The first thing that has not come to rest, in words.
 pub(crate) fn unrest(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
@@ -20,6 +20,8 @@ pub(crate) fn unrest(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<Strin
         .or_else(|| sandboxes(rules, hosts))
         .or_else(|| records(rules, hosts))
         .or_else(|| endpoints(rules))
+        .or_else(|| crate::drivers::unrest(rules))
+        .or_else(|| balancer::unrest(rules))
 }
 
 fn name(key: &ObjectKey) -> String {

@@ -2,17 +2,19 @@
 //!
 //! Job: follow the established history, revision by revision, and judge each change of each object against what was
 //! before it. Rules that only concern one object and its past are in `life`, those about bindings in `binding`, about
-//! replicas in `replicas`, about the pods of other workloads in `workloads`, about addresses in `address`; `quota` judges whole
-//! revisions. What a transaction may do to keys is the ledger's.
+//! replicas in `replicas`, about the pods of other workloads in `workloads`, about addresses in `address`, about volumes in `storage`;
+//! `quota` judges whole revisions. What a transaction may do to keys is the ledger's.
 //!
 //! A controller may act on a world that is a little old. Bounds that a user can lower at any moment (replicas, surge) are
 //! therefore compared with their highest value within [`MEMORY`].
 
 mod address;
+pub(crate) mod balancer;
 mod binding;
 mod life;
 mod quota;
 mod replicas;
+mod storage;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +46,7 @@ pub struct Rules {
     replicas: replicas::Replicas,
     addresses: address::Addresses,
     quotas: quota::Quotas,
+    storage: storage::Storage,
     pub(crate) workloads: workloads::Workloads,
 }
 
@@ -97,8 +100,10 @@ impl Rules {
     ) -> Result<(), String> {
         let change = &Change { key, before, after: self.objects.get(key), at };
         life::judge(change, &self.objects)?;
+        balancer::judge(change, &self.objects)?;
         self.bindings.judge(change, &self.objects)?;
         self.replicas.judge(change)?;
+        self.storage.judge(change, &self.objects)?;
         self.workloads.judge(change, &self.objects)?;
         self.addresses.judge(change)
     }

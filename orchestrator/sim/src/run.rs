@@ -175,9 +175,12 @@ fn found(options: Options) -> Cluster {
         let nodes = match load {
             Load::Forming => nodes.min(forming::MOST_NODES),
             Load::Voters => voters::NODES,
-            Load::Store | Load::Orchestrator | Load::Workloads | Load::Tenants | Load::Upgrade => {
-                nodes
-            }
+            Load::Store
+            | Load::Orchestrator
+            | Load::Workloads
+            | Load::Tenants
+            | Load::Claims
+            | Load::Upgrade => nodes,
         };
         let (mistakes, log_limits) = (options.mistakes, draw_limits(core, load));
         let work = if load.runs_pods() { draw_work(core) } else { Duration::ZERO };
@@ -230,8 +233,14 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
     if cluster.load().runs_pods() {
         users.prepare().await;
     }
+    if cluster.load() == Load::Orchestrator {
+        users.make_pool().await;
+    }
     if cluster.load() == Load::Tenants {
         users.move_in().await;
+    }
+    if cluster.load() == Load::Claims {
+        users.offer_storage().await;
     }
     for _ in 0..options.steps {
         Sleep::after(executor::with(|core| core.between(Duration::ZERO, STEP * 2))).await;
@@ -242,8 +251,9 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
                 Load::Store | Load::Forming | Load::Voters | Load::Upgrade => clients.act(),
                 Load::Orchestrator if executor::with(|core| core.one_in(6)) => users.act(),
                 Load::Workloads if executor::with(|core| core.one_in(15)) => users.run_workloads(),
+                Load::Claims if executor::with(|core| core.one_in(15)) => users.use_claims(),
                 Load::Tenants if executor::with(|core| core.one_in(200)) => users.reweigh(),
-                Load::Orchestrator | Load::Workloads | Load::Tenants => {}
+                Load::Orchestrator | Load::Workloads | Load::Tenants | Load::Claims => {}
             }
         }
         check(cluster)?;

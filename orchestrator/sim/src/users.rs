@@ -3,6 +3,8 @@
 //! What they do is always allowed to be refused. What they rely on is judged by the rules (a counter that is increased
 //! with a resourceVersion never loses an increment) or here (a deletion with another object's uid must not succeed).
 
+mod balancers;
+mod claims;
 mod draw;
 mod limits;
 pub(crate) mod tenants;
@@ -64,7 +66,8 @@ impl Users {
             14..30 => self.change_deployment(namespace).await,
             30..36 => self.delete_some(resources::DEPLOYMENTS, namespace).await,
             36..44 => self.apply(resources::SERVICES, draw::service(namespace)).await,
-            44..48 => self.delete_some(resources::SERVICES, namespace).await,
+            44..46 => self.unbalance(namespace).await,
+            46..48 => self.delete_some(resources::SERVICES, namespace).await,
             48..56 => self.apply(resources::PODS, draw::pod(namespace)).await,
             56..66 => self.delete_some(resources::PODS, namespace).await,
             66..78 => self.count("default").await,

@@ -17,6 +17,7 @@ enum Story {
     Store,
     Orchestrator,
     Workloads,
+    Claims,
     /// Without faults.
     Tenants,
     /// Only until the cluster stands.
@@ -49,6 +50,7 @@ impl Story {
             Self::Store => (Load::Store, 3, usual),
             Self::Orchestrator => (Load::Orchestrator, 3, usual),
             Self::Workloads => (Load::Workloads, 3, usual),
+            Self::Claims => (Load::Claims, 3, usual),
             Self::Tenants => (Load::Tenants, 3, 0),
             Self::Forming => (Load::Forming, 5, 0),
             Self::Living => (Load::Forming, 5, usual),
@@ -152,6 +154,9 @@ planted! {
     exceed_surge: Orchestrator 1, rule("its Deployment has");
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
     forget_terminating_pods: Orchestrator 2, rule("m of CPU and its");
+    keep_unfit_announcer: Orchestrator 1, |violation| {
+        matches!(violation, Violation::Stuck(what) if what.contains(", and fit are "))
+    };
     first_table_speaks_for_all: Orchestrator 1, rule(" sends it connections by ");
     build_out_of_order: Orchestrator 1, rule(" overtakes what is done for pod ");
     reuse_name_of_ending_pod: Workloads 1, rule(" its name is free ");
@@ -160,6 +165,9 @@ planted! {
     forget_last_run: Workloads 1, rule(" has a second run");
     forget_fresh_neighbours: Workloads 1, rule(" is put beside it");
     preempt_equals: Workloads 1, rule(" no pod is more important");
+    offer_released_volume: Claims 1, rule(" and is given to another");
+    detach_while_in_use: Claims 1, rule(" has it open");
+    drop_claim_in_use: Claims 1, rule(" is gone while ");
     keep_what_was_lent: Tenants 1, rule(" does not have its share");
     shrink_at_once: Tenants 1, rule("the autoscaler flaps");
     release_unseen: Forming 8, rule(" had accepted ");

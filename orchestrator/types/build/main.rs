@@ -52,7 +52,7 @@ macro_rules! kinds {
     ) => {
         use k8s_openapi::api::{apps, authentication, authorization, autoscaling, certificates};
         use k8s_openapi::api::{coordination, core, discovery, events, networking, policy, rbac};
-        use k8s_openapi::api::{admissionregistration, batch, flowcontrol, node, resource, scheduling};
+        use k8s_openapi::api::{admissionregistration, batch, flowcontrol, node, resource, scheduling, storage};
         use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
         use k8s_openapi::apimachinery::pkg::apis::meta;
 

@@ -1,6 +1,9 @@
 //! The schemas of our own kinds and of metrics, in the form in which k8s-openapi gives the others.
 
 mod access;
+mod allotment;
+mod balancer;
+mod pod_roster;
 mod stub_domain;
 mod telemetry_export;
 mod trouble;
@@ -45,6 +48,9 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
     let all = all
         .into_iter()
         .chain(access::definitions())
+        .chain(allotment::definitions())
+        .chain(balancer::definitions())
+        .chain(pod_roster::definitions())
         .chain(stub_domain::definitions())
         .chain(trouble::definitions());
     let all = all.chain(telemetry_export::definitions());
@@ -145,6 +151,7 @@ fn machine_spec() -> Value {
             "identityKey": text("The public half of its identity key (SubjectPublicKeyInfo in DER, base64): who proves it is this machine."),
             "publicKey": text("The public key of the machine's overlay link (WireGuard, base64)."),
             "endpoint": text("The address:port at which its overlay link receives."),
+            "pathMTU": number("int32", "The largest packet that passes between it and other machines, while that is less than its link claims."),
             "podCIDRs": list(&json!({"type": "string"}), "The ranges of pod addresses that are on this machine."),
             "voting": text("Whether it may vote in the store: Preferred, Allowed, Reserve, Denied or Expelled. No machine writes this itself."),
             "os": own("OsOrder", "Which version of Podium the machine should run. The cluster writes it, as its ClusterUpgrade says."),
@@ -178,6 +185,7 @@ fn machine_status() -> Value {
             "architecture": text("Its processor architecture, such as amd64."),
             "voter": flag("Whether it votes in the store."),
             "phases": list(&json!({"$ref": "#/$defs/dev.podium.v1.BootPhase"}), "The phases of its last boot, in order."),
+            "room": list(&own("Room", "Of one disk."), "What is left for new volumes of the class local."),
             "os": own("OsStatus", "What the machine's two slots hold, and how far it is with the version that it should run."),
             "conditions": list(&json!({"$ref": CONDITION}), "Ready and others."),
         }),

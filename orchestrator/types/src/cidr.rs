@@ -1,56 +1,72 @@
-//! Ranges of IPv4 addresses that the cluster gives to Services and pods.
+//! Ranges of addresses, of either family, that the cluster gives to Services and pods.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// The most bits of a prefix that leave an address to give: a range gives neither its first address nor its last.
-const LONGEST_PREFIX: u8 = 30;
+/// The fewest bits behind a prefix that leave an address to give: a range gives neither its first address nor its last.
+const FEWEST_HOST_BITS: u8 = 2;
+/// The most bits of an IPv6 prefix behind which there is room for an IPv4 address.
+pub const LONGEST_TWIN_PREFIX: u8 = 96;
 
-/// A range of IPv4 addresses.
+/// A range of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cidr {
-    base: u32,
+    base: IpAddr,
     prefix: u8,
 }
 
 /// Not an address and a prefix length.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a range of IPv4 addresses such as 10.96.0.0/16")]
+#[error("{0:?} is not a range of addresses such as 10.96.0.0/16")]
 pub struct CidrError(String);
 
 impl Cidr {
-    /// The range around an address. More than 30 bits of prefix leave no room, and count as 30.
+    /// The range around an address. A prefix that leaves fewer than four addresses counts as one that leaves four.
     #[must_use]
-    pub fn new(address: Ipv4Addr, prefix: u8) -> Self {
-        let prefix = prefix.min(LONGEST_PREFIX);
-        let mask = u32::MAX.checked_shl(u32::from(32 - prefix)).unwrap_or_default();
-        Self { base: address.to_bits() & mask, prefix }
+    pub fn new(address: impl Into<IpAddr>, prefix: u8) -> Self {
+        let address = address.into();
+        let prefix = prefix.min(width(address) - FEWEST_HOST_BITS);
+        let hosts = Self { base: address, prefix }.hosts();
+        Self { base: like(address, bits(address) & !hosts), prefix }
+    }
+
+    /// Whether it is of IPv6.
+    #[must_use]
+    pub fn is_ipv6(self) -> bool {
+        self.base.is_ipv6()
     }
 
     /// Whether an address may be given: it is in the range, and not its first or last.
     #[must_use]
-    pub fn gives(self, address: Ipv4Addr) -> bool {
-        let offset = address.to_bits().wrapping_sub(self.base);
-        offset >= 1 && offset <= self.last_offset()
+    pub fn gives(self, address: impl Into<IpAddr>) -> bool {
+        let address = address.into();
+        let offset = bits(address).wrapping_sub(bits(self.base));
+        address.is_ipv6() == self.is_ipv6() && (1..self.hosts()).contains(&offset)
     }
 
     /// The first address that is given: in the cluster's own range that of the Service `kubernetes`.
     #[must_use]
-    pub fn first(self) -> Ipv4Addr {
+    pub fn first(self) -> IpAddr {
         self.at(1)
     }
 
     /// Whether the other range is within this one.
     #[must_use]
     pub fn holds(self, other: Self) -> bool {
-        other.prefix >= self.prefix && Self::new(other.base(), self.prefix) == self
+        other.prefix >= self.prefix && Self::new(other.base, self.prefix) == self
+    }
+
+    /// Whether the two have an address in common.
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.holds(other) || other.holds(self)
     }
 
     /// Its first address, which is not given.
     #[must_use]
-    pub fn base(self) -> Ipv4Addr {
-        self.at(0)
+    pub fn base(self) -> IpAddr {
+        self.base
     }
 
     /// How many bits all its addresses begin with.
@@ -61,14 +77,47 @@ impl Cidr {
 
     /// The address so far behind the first.
     #[must_use]
-    pub fn at(self, offset: u32) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.base.wrapping_add(offset))
+    pub fn at(self, offset: u32) -> IpAddr {
+        like(self.base, bits(self.base).wrapping_add(offset.into()))
     }
 
-    /// The place of the last address that is given.
+    /// The place of the last address that is given to somebody who names none: of a vast range, four billion are enough.
     #[must_use]
     pub fn last_offset(self) -> u32 {
-        u32::MAX.checked_shr(u32::from(self.prefix)).unwrap_or_default() - 1
+        u32::try_from(self.hosts()).unwrap_or(u32::MAX) - 1
+    }
+
+    /// What an IPv4 range is called in this IPv6 one: its 32 bits are the last ones, as in RFC 6052. Nothing if the families are
+    /// others, or there is no room for them.
+    #[must_use]
+    pub fn twin(self, of: Self) -> Option<Self> {
+        let fits = self.is_ipv6() && !of.is_ipv6() && self.prefix <= LONGEST_TWIN_PREFIX;
+        let base = like(self.base, bits(self.base) | bits(of.base));
+        fits.then(|| Self { base, prefix: LONGEST_TWIN_PREFIX + of.prefix })
+    }
+
+    /// The bits behind the prefix, all set.
+    fn hosts(self) -> u128 {
+        u128::MAX >> (128 - (width(self.base) - self.prefix))
+    }
+}
+
+fn width(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+/// The address of these bits in the family of another.
+fn like(other: IpAddr, bits: u128) -> IpAddr {
+    match other {
+        IpAddr::V4(_) => Ipv4Addr::from_bits(bits as u32).into(),
+        IpAddr::V6(_) => Ipv6Addr::from_bits(bits).into(),
     }
 }
 
@@ -78,8 +127,9 @@ impl FromStr for Cidr {
     fn from_str(text: &str) -> Result<Self, CidrError> {
         let error = || CidrError(text.to_owned());
         let (address, prefix) = text.split_once('/').ok_or_else(error)?;
-        let address = address.parse().map_err(|_| error())?;
-        let prefix = prefix.parse().ok().filter(|prefix| *prefix <= LONGEST_PREFIX);
+        let address: IpAddr = address.parse().map_err(|_| error())?;
+        let longest = width(address) - FEWEST_HOST_BITS;
+        let prefix = prefix.parse().ok().filter(|prefix| *prefix <= longest);
         Ok(Self::new(address, prefix.ok_or_else(error)?))
     }
 }
@@ -107,6 +157,20 @@ mod tests {
         for bad in ["", "10.96.0.0", "10.96.0.0/31", "10.96.0/16", "a/8"] {
             assert!(bad.parse::<Cidr>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn ranges_of_ipv6_are_alike_and_have_nothing_in_common_with_those_of_ipv4() {
+        let range = |text: &str| text.parse::<Cidr>().expect("a range");
+        let (small, vast) = (range("fd00:96::/112"), range("fd00:96::7/48"));
+        assert_eq!((small.last_offset(), vast.last_offset()), (0xfffe, u32::MAX - 1));
+        assert_eq!(vast.to_string(), "fd00:96::/48");
+        assert!(vast.overlaps(small) && small.gives(small.first()) && !small.gives(small.base()));
+        assert!(!range("::/0").overlaps(range("0.0.0.0/0")));
+        assert!(!range("::/0").gives(Ipv4Addr::new(10, 96, 0, 1)));
+        let part = range("10.244.1.0/24");
+        assert_eq!(vast.twin(part), Some(range("fd00:96::af4:100/120")));
+        assert_eq!((small.twin(part), part.twin(part)), (None, None));
     }
 
     #[test]

@@ -43,7 +43,7 @@ macro_rules! kinds {
             use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
             use k8s_openapi::api::{apps, authentication, authorization, batch, certificates, coordination};
             use k8s_openapi::api::{core, discovery, events, networking, policy, rbac, scheduling};
-            use k8s_openapi::api::{admissionregistration, autoscaling, flowcontrol, node, resource};
+            use k8s_openapi::api::{admissionregistration, autoscaling, flowcontrol, node, resource, storage};
 
             /// Gets every type of a kind that is stored.
             pub(crate) trait Visitor {

@@ -22,6 +22,8 @@ kinds! {
         LIMIT_RANGES = limit_range: core::v1::LimitRange;
         NAMESPACES = namespace: core::v1::Namespace;
         NODES = node: core::v1::Node;
+        PERSISTENT_VOLUME_CLAIMS = persistent_volume_claim: core::v1::PersistentVolumeClaim;
+        PERSISTENT_VOLUMES = persistent_volume: core::v1::PersistentVolume;
         PODS = pod: core::v1::Pod;
         POD_TEMPLATES = pod_template: core::v1::PodTemplate;
         REPLICATION_CONTROLLERS = replication_controller: core::v1::ReplicationController;
@@ -45,7 +47,10 @@ kinds! {
         JOBS = job: batch::v1::Job;
     }
     networking {
+        INGRESS_CLASSES = ingress_class: networking::v1::IngressClass;
+        INGRESSES = ingress: networking::v1::Ingress;
         IP_ADDRESSES = ip_address: networking::v1::IPAddress;
+        NETWORK_POLICIES = network_policy: networking::v1::NetworkPolicy;
         SERVICE_CIDRS = service_cidr: networking::v1::ServiceCIDR;
     }
     policy {
@@ -105,6 +110,14 @@ kinds! {
         RESOURCE_CLAIM_TEMPLATES = resource_claim_template: resource::v1::ResourceClaimTemplate;
         RESOURCE_SLICES = resource_slice: resource::v1::ResourceSlice;
     }
+    storage {
+        CSI_DRIVERS = csi_driver: storage::v1::CSIDriver;
+        CSI_NODES = csi_node: storage::v1::CSINode;
+        CSI_STORAGE_CAPACITIES = csi_storage_capacity: storage::v1::CSIStorageCapacity;
+        STORAGE_CLASSES = storage_class: storage::v1::StorageClass;
+        VOLUME_ATTACHMENTS = volume_attachment: storage::v1::VolumeAttachment;
+        VOLUME_ATTRIBUTES_CLASSES = volume_attributes_class: storage::v1::VolumeAttributesClass;
+    }
     apiregistration {
         API_SERVICES = api_service: k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
     }
@@ -113,11 +126,16 @@ kinds! {
         POD_METRICS = pod_metrics;
     }
     podium with os {
+        ADDRESS_POOLS = address_pool;
+        ANNOUNCEMENTS = announcement;
+        ALLOTMENTS = allotment;
         AUDIT_LOGS = audit_log;
+        BGP_PEERS = bgp_peer;
         CLUSTER_UPGRADES = cluster_upgrade;
         IDENTITY_PROVIDERS = identity_provider;
         MACHINES = machine;
         PEOPLE = person;
+        POD_ROSTERS = pod_roster;
         SCHEDULER_PROFILES = scheduler_profile;
         STUB_DOMAINS = stub_domain;
         TELEMETRY_EXPORTS = telemetry_export;

@@ -11,11 +11,13 @@
 #[macro_use]
 mod enlist;
 
+pub mod backends;
 pub mod bugs;
 pub mod canonical;
 pub mod cidr;
 pub mod custom;
 mod defaults;
+pub mod gateway;
 pub mod int_or_string;
 pub mod key;
 pub mod kind;
@@ -26,6 +28,7 @@ pub mod node_scope;
 pub mod notice;
 pub mod object;
 pub mod openapi;
+pub mod protobuf;
 pub mod qos;
 pub mod quantity;
 pub mod quota;
@@ -35,6 +38,7 @@ pub mod resource;
 pub mod schema;
 pub mod selector;
 pub mod step;
+pub mod storage;
 pub mod strategy;
 pub mod switches;
 pub mod table;

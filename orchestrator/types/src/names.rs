@@ -115,6 +115,8 @@ pub fn ip_address(text: &str) -> Vec<String> {
 /// Why no Service may lead to an address: behind it is not a pod, but whoever asks, or what only its node may reach.
 #[must_use]
 pub fn special_address(address: IpAddr) -> Option<&'static str> {
+    // To a socket, ::ffff:127.0.0.1 is the loopback.
+    let address = address.to_canonical();
     let (link_local, link_local_multicast) = match address {
         IpAddr::V4(it) => (it.is_link_local(), it.octets().starts_with(&[224, 0, 0])),
         IpAddr::V6(it) => (it.is_unicast_link_local(), it.segments()[0] & 0xff0f == 0xff02),

@@ -1,7 +1,9 @@
 //! What a node needs of the cluster: some resources whole, the pods that are bound to it, and what those refer to.
 //!
 //! One answer for everybody who must know: the authorizer (who may read a Secret), the feed of nodes without a replica, and
-//! the agent. A further kind that pods refer to is one more field of [`References`].
+//! the agent. A further kind that pods refer to is one more field of [`References`]; what comes with a claim: [`claims`].
+
+pub mod claims;
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Read by every node, whole.
-pub const CLUSTER_WIDE: [GroupResource; 9] = [
+pub const CLUSTER_WIDE: [GroupResource; 22] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
@@ -20,8 +22,21 @@ pub const CLUSTER_WIDE: [GroupResource; 9] = [
     resources::ENDPOINT_SLICES,
     resources::SERVICE_CIDRS,
     resources::CLUSTER_TRUST_BUNDLES,
+    resources::NETWORK_POLICIES,
+    resources::POD_ROSTERS,
     resources::STUB_DOMAINS,
+    resources::ANNOUNCEMENTS,
+    resources::BGP_PEERS,
     resources::TELEMETRY_EXPORTS,
+    resources::CSI_DRIVERS,
+    resources::INGRESS_CLASSES,
+    resources::INGRESSES,
+    crate::gateway::GATEWAY_CLASSES,
+    crate::gateway::GATEWAYS,
+    crate::gateway::HTTP_ROUTES,
+    crate::gateway::GRPC_ROUTES,
+    crate::gateway::TLS_ROUTES,
+    crate::gateway::REFERENCE_GRANTS,
 ];
 
 /// Whether a pod is bound to the node of this name.
@@ -44,7 +59,8 @@ pub struct References {
 /// Fields below which a ConfigMap is named.
 const CONFIG_MAP_FIELDS: [&str; 3] = ["configMap", "configMapRef", "configMapKeyRef"];
 /// Fields below which a Secret is named.
-const SECRET_FIELDS: [&str; 4] = ["secret", "secretRef", "secretKeyRef", "imagePullSecrets"];
+const SECRET_FIELDS: [&str; 5] =
+    ["secret", "secretRef", "secretKeyRef", "imagePullSecrets", "nodePublishSecretRef"];
 
 impl References {
     /// What a pod's `spec` refers to, wherever in it that stands.

@@ -5,9 +5,9 @@ use serde_json::Value;
 use crate::kinds::resources;
 use crate::object::{at, i64_at, list_at, str_at};
 use crate::qos::{self, QosClass};
-use crate::quantity::Quantity;
+use crate::quantity::{self, Quantity};
 use crate::requirements::{Amounts, Bound, held};
-use crate::{GroupResource, ObjectKey};
+use crate::{GroupResource, ObjectKey, storage};
 
 /// Amounts that a quota can only count if every container says them.
 const SAID_BY_EACH: [(&str, Bound, &str); 6] = [
@@ -29,6 +29,9 @@ const PLAIN_NAMES: [&str; 7] = [
     "services",
 ];
 
+/// Stands between the name of a class and what is limited of its claims.
+const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
+
 /// What an object takes of a quota with this spec.
 #[must_use]
 pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> Amounts {
@@ -48,6 +51,10 @@ pub fn concerns(hard: &Amounts, resource: &GroupResource) -> bool {
     if *resource == resources::PODS {
         return true;
     }
+    let is_of_claims = |name: &String| name == "requests.storage" || name.contains(OF_CLASS);
+    if *resource == resources::PERSISTENT_VOLUME_CLAIMS && hard.keys().any(is_of_claims) {
+        return true;
+    }
     let counted = format!("count/{resource}");
     let plain = resource.group.is_empty().then_some(&*resource.resource);
     // `services.nodeports` is of `services`.
@@ -57,6 +64,9 @@ pub fn concerns(hard: &Amounts, resource: &GroupResource) -> bool {
 /// Whether what an object takes can differ between these two states of it.
 #[must_use]
 pub fn may_differ(resource: &GroupResource, old: &Value, new: &Value) -> bool {
+    if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
+        return of_claim(old) != of_claim(new);
+    }
     let may = *resource == resources::PODS || *resource == resources::SERVICES;
     may && (held(old) != held(new) || is_finished(old) != is_finished(new))
 }
@@ -74,6 +84,9 @@ fn usage(resource: &GroupResource, object: &Value) -> Amounts {
     if resource.group.is_empty() && PLAIN_NAMES.contains(&&*resource.resource) {
         usage.insert(resource.resource.to_string(), one);
     }
+    if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
+        usage.extend(of_claim(object));
+    }
     if *resource == resources::SERVICES {
         let ports = list_at(object, &["spec", "ports"]).len();
         let ports = Quantity::from_value(i64::try_from(ports).unwrap_or(i64::MAX));
@@ -85,6 +98,19 @@ fn usage(resource: &GroupResource, object: &Value) -> Amounts {
         if str_at(object, &["spec", "type"]) == Some("NodePort") || (balanced && !none) {
             usage.insert("services.nodeports".to_owned(), ports);
         }
+    }
+    usage
+}
+
+/// What a claim takes. Who takes a request back pays for what the driver may be giving already.
+fn of_claim(claim: &Value) -> Amounts {
+    let given = quantity::of(at(claim, &["status", "allocatedResources", "storage"]));
+    let size = storage::requested(claim).max(given.unwrap_or(Quantity::ZERO));
+    let mut usage = Amounts::from([("requests.storage".to_owned(), size)]);
+    let class = storage::class_of(claim);
+    if !class.is_empty() {
+        usage.insert(format!("{class}{OF_CLASS}requests.storage"), size);
+        usage.insert(format!("{class}{OF_CLASS}persistentvolumeclaims"), Quantity::from_value(1));
     }
     usage
 }

@@ -148,6 +148,8 @@ pub enum Action {
     MachineReport,
     /// Sends the files of the audit log that a machine has.
     MachineAudit,
+    /// Tells which packets a machine's filter has dropped lately.
+    MachineDrops,
     /// Puts an image of the operating system into a machine's other slot.
     MachineImage,
     /// Puts images of containers on a machine, says which are there, or lets one go.
@@ -371,6 +373,11 @@ pub trait Rules: Send + Sync {
     /// Keeps in an object of which a part was written what that part does not say. Of `status`, all but the status is kept already.
     fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
         let _ = (part, new, old);
+    }
+
+    /// The fields of the metadata that are written with the status, beside annotations.
+    fn metadata_of_status(&self) -> &'static [&'static str] {
+        &[]
     }
 
     /// Whether a change is one that somebody has to act upon.

@@ -28,7 +28,7 @@ pub fn prepare_update(
         None => update_main(definition, new, old),
         Some(part) => {
             if part == "status" {
-                update_status(new, old);
+                update_status(new, old, definition.rules.metadata_of_status());
             }
             definition.rules.prepare_part(part, new, old);
         }
@@ -55,13 +55,13 @@ fn update_main(definition: &Definition, new: &mut Value, old: &Value) {
     object::set_metadata(new, "generation", generation);
 }
 
-/// All of the stored object but the status, and what a client notes in annotations.
-fn update_status(new: &mut Value, old: &Value) {
+/// All of the stored object but the status, what a client notes in annotations, and these fields of the metadata.
+fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
     let mut combined = old.clone();
     let source = map_of(new);
     keep(map_of(&mut combined), &Value::Object(source.clone()), "status");
     let metadata = at(new, &["metadata"]).clone();
-    for field in ["annotations", "managedFields", "resourceVersion"] {
+    for field in ["annotations", "managedFields", "resourceVersion"].iter().chain(more) {
         keep(metadata_mut(&mut combined), &metadata, field);
     }
     *new = combined;

@@ -1,7 +1,7 @@
 //! What is wrong, why, and what to do next: one sentence for an object, from what the cluster has written down anyway.
 //!
 //! ```text
-//!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, node, scheduler, container
+//!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, claim, node, scheduler, container
 //!                                        └─► the API refuses its pods: quota, policy, webhook
 //!   upgrade ─► voters, drains         node ─► its conditions
 //! ```
@@ -9,16 +9,21 @@
 //! Each follows the arrows to the first cause, and tells that. Pure: the objects and the time are handed in, and nothing is kept
 //! between two looks. What is well gets a `glance`; only what is not is read whole, with its events.
 //!
+//! [`path`] answers another question in the same spirit: where a pod's connections to a Service end.
+//!
 //! Causes are told apart by the words of the scheduler, the agent, the registry client and admission. Words that are not known here
 //! are quoted under a general [`Reason`].
 //!
 //! What is said of a namespace rests on its own objects, and on whether the nodes of its pods are well. Anything else is only for those
 //! who [see all](Look::sees_all).
 
+mod balancer;
+mod claim;
 mod cluster;
 mod extension;
 mod glance;
 mod node;
+pub mod path;
 mod place;
 mod pod;
 mod reason;
@@ -150,6 +155,7 @@ impl Look<'_> {
             "machine" | "node" => node::one(inquiry, name),
             _ if is_of_cluster => extension::one(inquiry, kind, name).into_iter().collect(),
             "namespace" => place.itself().into_iter().filter(|_| name == namespace).collect(),
+            "persistentvolumeclaim" => claim::one(&place, name).into_iter().collect(),
             "pod" => pod::one(&place, name).into_iter().collect(),
             "service" => service::one(&place, name).into_iter().collect(),
             _ => workload::one(&place, kind, name),

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::glance::{Glance, holds, mentions, text};
 use crate::trouble::{About, Finding, Severity, Trouble, quote};
-use crate::{Look, Reason, pod, service, workload};
+use crate::{Look, Reason, claim, pod, service, workload};
 
 /// How often one look goes through all nodes or all pods for a detail. Without the detail a sentence is still true.
 const SEARCHES_MAX: u32 = 32;
@@ -137,7 +137,12 @@ impl<'a> Place<'a> {
 
     /// The node of a pod, at the cost of the pod's namespace.
     pub(crate) fn node(&self, name: &str) -> Option<Value> {
-        self.read(&ObjectKey::new(resources::NODES, "", name).storage_key())
+        self.of_cluster(resources::NODES, name)
+    }
+
+    /// The same of a volume or a class.
+    pub(crate) fn of_cluster(&self, resource: GroupResource, name: &str) -> Option<Value> {
+        self.read(&ObjectKey::new(resource, "", name).storage_key())
     }
 
     /// The object with all its fields, unless the budget is spent.
@@ -238,6 +243,7 @@ impl<'a> Place<'a> {
         }
         let mut all = workload::all(self);
         all.extend(service::all(self));
+        all.extend(claim::all(self));
         all.retain(Trouble::is_wrong);
         all.extend(self.is_spent().then(|| self.incomplete()));
         all

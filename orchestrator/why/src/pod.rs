@@ -10,15 +10,18 @@ use podium_types::object::{self, list_at};
 use podium_types::time::time_of;
 use serde_json::Value;
 
-use crate::Reason;
 use crate::glance::{changed, condition, text};
 use crate::place::{self, ENDS_WITHIN_SECONDS, Place, REPEATED_WITHIN_SECONDS};
 use crate::trouble::{Finding, Severity, Trouble, between, quote, word};
+use crate::{Reason, claim};
 
 pub(crate) use placement::NodeMarks;
 
 /// A pod that takes longer to start, without a word of why, is worth a look: large images come in less.
 const STARTS_WITHIN_SECONDS: i64 = 300;
+
+/// What to do about a volume that another node has.
+pub(crate) const RELEASE: &str = "End the pods that have it there; if that machine is switched off for sure, have it tainted with node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
 /// What a pod does, said of one and of several.
 pub(crate) type Doing = [&'static str; 2];
@@ -66,7 +69,9 @@ pub(crate) fn examine(place: &Place<'_>, object: &Value) -> Option<Ailment> {
     let (doing, mut finding) = match text(object, &["status", "phase"]) {
         "Succeeded" => return None,
         "Failed" => (FAILED, pod.failure()),
-        _ if pod.node_name().is_empty() => (UNPLACED, placement::examine(pod)),
+        _ if pod.node_name().is_empty() => {
+            (UNPLACED, claim::awaited(place, object).unwrap_or_else(|| placement::examine(pod)))
+        }
         _ if ready["status"] == "True" => container::examine(pod)?,
         _ => pod.unready(),
     };
@@ -148,6 +153,10 @@ impl<'p> Pod<'p, '_> {
     fn unprepared(self) -> Option<Finding> {
         if condition(self.object, "PodReadyToStartContainers")["status"] == "True" {
             return None;
+        }
+        let withheld = || claim::withheld(self.place, self.object);
+        if let Some(finding) = claim::awaited(self.place, self.object).or_else(withheld) {
+            return Some(finding);
         }
         let said = |reason| Some((reason, self.place.said(self.object, reason, |_| true)?));
         let all = ["FailedMount", "FailedCreatePodSandBox"].into_iter().filter_map(said);

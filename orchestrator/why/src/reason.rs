@@ -80,6 +80,20 @@ reasons! {
     PullFailed,
     /// A ConfigMap, a Secret or a key of one is not there.
     ConfigMissing,
+    /// The volume of a claim is gone.
+    VolumeLost,
+    /// The StorageClass of a claim is not there.
+    ClassMissing,
+    /// No free volume will do for a claim, and nobody makes one.
+    NoVolumeMatches,
+    /// The provisioner of a claim fails, or is silent.
+    ProvisioningFailed,
+    /// The claim of a pod is not there.
+    ClaimMissing,
+    /// Another node or pod has a volume that is for one.
+    VolumeBusy,
+    /// The driver of a volume cannot grow it.
+    GrowthFailed,
     /// A volume cannot be made, for another reason.
     VolumeFailed,
     /// A container or its pod cannot be made, or its program cannot be run.
@@ -114,6 +128,10 @@ reasons! {
     WrongTargetPort,
     /// A Service has nothing behind it, for another reason.
     NoEndpoints,
+    /// A LoadBalancer has no address.
+    NoAddress,
+    /// No node announces the address of a LoadBalancer.
+    NotAnnounced,
     /// Finalizers keep what was deleted.
     FinalizerWaits,
     /// A namespace has more to read than one look may: not all of it was examined.

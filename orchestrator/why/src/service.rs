@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::glance::{Glance, text};
 use crate::place::Place;
 use crate::trouble::{Finding, Severity, Trouble, quote};
-use crate::{LISTED_MAX, Reason, pod, workload};
+use crate::{LISTED_MAX, Reason, balancer, pod, workload};
 
 /// Of the pods of a Service without endpoints, so many are asked why.
 const ASKED_MAX: usize = 16;
@@ -87,7 +87,7 @@ fn serving(place: &Place<'_>, service: &Value) -> Option<Trouble> {
     let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());
     Some(match pod.and_then(|pod| wrong_port(place, service, &pod)) {
         Some(finding) => finding.told(&about, &format!("{about} misses its pods")),
-        None => about.fine("has ready endpoints"),
+        None => balancer::of(place, service).unwrap_or_else(|| about.fine("has ready endpoints")),
     })
 }
 

@@ -12,6 +12,7 @@ mod custom;
 mod etcd;
 mod figures;
 mod forming;
+mod gateway;
 mod guest;
 mod losses;
 mod memory;
@@ -36,7 +37,7 @@ use podium_qemu_tests::{Cluster, ClusterOptions, page};
 type Part = fn(&mut Bench) -> anyhow::Result<String>;
 
 /// In the order of the page.
-const PARTS: [(&str, Part); 13] = [
+const PARTS: [(&str, Part); 14] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", guest::measure),
@@ -49,6 +50,7 @@ const PARTS: [(&str, Part); 13] = [
     ("losses", losses::measure),
     ("throughput", throughput::measure),
     ("names", names::measure),
+    ("gateway", gateway::measure),
     ("upgrade", upgrade::measure),
 ];
 

@@ -34,7 +34,7 @@ struct Campaign {
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 25] = [
+const CAMPAIGNS: [Campaign; 29] = [
     Campaign {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -62,6 +62,13 @@ const CAMPAIGNS: [Campaign; 25] = [
         round: 50,
         share: 2,
         program: Program::Simulator(&["run", "--load", "workloads"]),
+    },
+    Campaign {
+        name: "claims",
+        case: "a simulated cluster with claims, volumes and their drivers under faults",
+        round: 50,
+        share: 2,
+        program: Program::Simulator(&["run", "--load", "claims"]),
     },
     Campaign {
         name: "tenants",
@@ -97,6 +104,13 @@ const CAMPAIGNS: [Campaign; 25] = [
         round: 500,
         share: 2,
         program: Program::Test("vm_withdrawal", Variable::Cases("PODIUM_PODS")),
+    },
+    Campaign {
+        name: "policies",
+        case: "NetworkPolicies drawn by chance, and all pairs of pods on two nodes tried against a model of them",
+        round: 500,
+        share: 1,
+        program: Program::Test("packets", Variable::Cases("PODIUM_MATRICES")),
     },
     Campaign {
         name: "turnover",
@@ -195,6 +209,20 @@ const CAMPAIGNS: [Campaign; 25] = [
         round: 1,
         share: 1,
         program: Program::Example("page"),
+    },
+    Campaign {
+        name: "traffic",
+        case: "subnets, NAT and a hidden MTU; addresses that move; policies and the gateway under load",
+        round: 1,
+        share: 1,
+        program: Program::Example("traffic"),
+    },
+    Campaign {
+        name: "disks",
+        case: "a database under power cuts; an NFS server that goes and comes; a CSI driver whose node dies",
+        round: 1,
+        share: 1,
+        program: Program::Example("disks"),
     },
     Campaign {
         name: "metal",

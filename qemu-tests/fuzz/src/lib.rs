@@ -25,7 +25,7 @@ pub struct Target {
 }
 
 /// All of them, in the order in which a campaign takes them.
-pub const TARGETS: [Target; 18] = [
+pub const TARGETS: [Target; 19] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
     Target { name: "address", read: podium_api::http::fuzz::address, seeds: seeds::addresses },
@@ -46,6 +46,7 @@ pub const TARGETS: [Target; 18] = [
     Target { name: "OS image", read: os_image, seeds: seeds::os_images },
     Target { name: "slots", read: podium_init::slots::fuzz, seeds: seeds::slots },
     Target { name: "firmware", read: firmware, seeds: seeds::discoveries },
+    Target { name: "router", read: router, seeds: seeds::routers },
     Target { name: "file", read: file, seeds: seeds::files },
     Target {
         name: "definition",
@@ -59,6 +60,15 @@ fn firmware(bytes: &[u8]) {
     use podium_link::pxe::{Port, answer};
     for port in [Port::Dhcp, Port::BootService] {
         let _ = answer(bytes, port, [10, 0, 0, 1].into(), 80);
+    }
+}
+
+/// What a router says by BGP.
+fn router(bytes: &[u8]) {
+    let mut session = seeds::session();
+    if session.hear(bytes, Duration::ZERO).is_ok() {
+        let routes = [([192, 0, 2, 7].into(), podium_announce::bgp::Path::default())].into();
+        let _ = (session.advance(&routes, Duration::from_secs(2)), session.next_wake());
     }
 }
 

@@ -1,7 +1,9 @@
 //! Bytes that the parsers understand, from which a fuzzer goes on; and such as one of them once did not bear.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
+use podium_announce::bgp::{Peer, Session};
 use podium_link::dhcp::message::{Kind, Outgoing, broadcast};
 
 use crate::MAC;
@@ -23,6 +25,20 @@ pub(crate) fn objects() -> Vec<Vec<u8>> {
             ]
         })
         .collect()
+}
+
+/// One within a system, so that it takes what it says itself.
+pub(crate) fn session() -> Session {
+    let id = Ipv4Addr::new(192, 0, 2, 1);
+    let peer = Peer { address: (id, 179).into(), asn: 1, local_asn: 1, id, hold_seconds: 9 };
+    Session::new(peer, id.into(), Duration::ZERO)
+}
+
+pub(crate) fn routers() -> Vec<Vec<u8>> {
+    let mut session = session();
+    let open = session.take_output();
+    let _ = session.hear(&open, Duration::ZERO);
+    vec![[open, session.take_output()].concat()]
 }
 
 pub(crate) fn patches() -> Vec<Vec<u8>> {

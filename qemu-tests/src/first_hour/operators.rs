@@ -1,6 +1,6 @@
 //! Operators that are made with the frameworks that people use, as container images.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::files;
@@ -14,20 +14,28 @@ use crate::registry::content::{self, Image};
 /// # Errors
 /// A framework cannot be had.
 pub fn operators(cache: &Path) -> anyhow::Result<[Image; 2]> {
-    let libraries = cache.join("operator-kopf");
-    fetch(&libraries, |fresh| {
-        wheel(fresh, "kopf")?;
-        // Files of an image have no dates, and compiling at each start takes an emulated machine minutes.
-        let mut compile = Command::new("python3");
-        compile.args(["-m", "compileall", "-qf", "--invalidation-mode=unchecked-hash"]).arg(fresh);
-        debian::run(compile).map(drop)
-    })?;
+    let libraries = wheels(&cache.join("operator-kopf"), "kopf")?;
     let kopf = content::python(cache, "library/kopf")?
         .with("usr/lib/python3/dist-packages", &libraries)?
         .with("operator", &files().join("granter.py"))?;
     let kube = content::labelled(cache, "library/kube", "kube")?
         .with("operator", &made_with_kube(cache, "operator")?)?;
     Ok([kopf, kube])
+}
+
+/// The folder, once it has a package of PyPI with all that it needs, for an image of [`content::python`].
+///
+/// # Errors
+/// It cannot be had.
+pub fn wheels(folder: &Path, package: &str) -> anyhow::Result<PathBuf> {
+    fetch(folder, |fresh| {
+        wheel(fresh, package)?;
+        // Files of an image have no dates, and compiling at each start takes an emulated machine minutes.
+        let mut compile = Command::new("python3");
+        compile.args(["-m", "compileall", "-qf", "--invalidation-mode=unchecked-hash"]).arg(fresh);
+        debian::run(compile).map(drop)
+    })?;
+    Ok(folder.to_owned())
 }
 
 /// `kettles`, which brings a kind of its own and webhooks: `kube/src/bin/kettles`. It is started as `/operator VERSION`.

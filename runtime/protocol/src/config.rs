@@ -99,6 +99,20 @@ pub struct ContainerConfig {
     /// The id of a container of the pod whose process namespace this one joins, and with which it ends. That one must run
     /// ([`crate::FailureKind::NotFound`], [`crate::FailureKind::WrongState`]). Not looked at where all containers see each other anyway.
     pub pid_namespace_of: Option<String>,
+    /// Block devices that it may use. Not in a pod with users of its own.
+    pub devices: Vec<Device>,
+}
+
+/// A block device of the node that a container may use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    /// Absolute path on the node.
+    pub source: String,
+    /// Absolute path in the container. Below `/dev` a node is made there that belongs to the container's user; elsewhere, one of
+    /// the container's mounts has to bring it.
+    pub destination: String,
+    /// It may not be written.
+    pub read_only: bool,
 }
 
 /// Who a container's first process runs as.

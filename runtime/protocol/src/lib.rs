@@ -43,8 +43,9 @@ pub mod record;
 mod status;
 
 pub use config::{
-    Capabilities, ContainerConfig, CpuQuota, ExecConfig, LogLimits, Mount, POD_IDS, PodConfig,
-    Propagation, Resources, RunAs, Seccomp, Security, Stdio, TerminalSize, cpu_quota, cpu_weight,
+    Capabilities, ContainerConfig, CpuQuota, Device, ExecConfig, LogLimits, Mount, POD_IDS,
+    PodConfig, Propagation, Resources, RunAs, Seccomp, Security, Stdio, TerminalSize, cpu_quota,
+    cpu_weight,
 };
 pub use status::{
     ContainerState, ContainerStatus, Event, ExecExit, ExitRecord, Failure, FailureKind, PodStatus,

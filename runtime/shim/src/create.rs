@@ -142,6 +142,9 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     if !config.working_dir.is_empty() && !config.working_dir.starts_with('/') {
         return invalid(format!("the working directory {:?} is not absolute", config.working_dir));
     }
+    if pod.users.is_some() && !config.devices.is_empty() {
+        return invalid("a pod with users of its own can have no block devices".to_owned());
+    }
     for mount in &config.mounts {
         let has_source = mount.source.starts_with('/') || !mount.layers.is_empty();
         if !has_source || !mount.destination.starts_with('/') {
@@ -183,14 +186,7 @@ fn build(
     let group =
         made_group.insert(pod.group.child(&config.id).map_err(|error| group_failure(&error))?);
     group.limit(&config.resources, true).map_err(|error| group_failure(&error))?;
-    // Privileges in a user namespace do not reach the machine's devices.
-    let nodes = if security.privileged && pod.users.is_none() {
-        devices::machine_nodes()
-    } else {
-        devices::restrict(group.path())
-            .map_err(|error| failure::of(FailureKind::System, &error))?;
-        Vec::new()
-    };
+    let nodes = grant_devices(pod, config, &identity, group)?;
     let value = spec::build(&Parts {
         pod: &pod.config,
         container: config,
@@ -212,6 +208,30 @@ fn build(
     // The container has its own mounts by now, and nothing that is mounted later needs to arrive here as well.
     staging::clear(&folder.staged());
     Ok(created)
+}
+
+/// Sets which devices the group may use, and returns the nodes that are to be made in the container's `/dev`.
+fn grant_devices(
+    pod: &Pod,
+    config: &ContainerConfig,
+    identity: &Identity,
+    group: &Group,
+) -> Result<Vec<devices::Node>, Failure> {
+    let given = config.devices.iter().map(|it| devices::given(it, identity.uid, identity.gid));
+    let mut nodes = given
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
+    // Privileges in a user namespace do not reach the machine's devices.
+    if config.security.privileged && pod.users.is_none() {
+        let mut others = devices::machine_nodes();
+        others.retain(|other| nodes.iter().all(|own| own.path != other.path));
+        nodes.extend(others);
+    } else {
+        devices::restrict(group.path(), &nodes)
+            .map_err(|error| failure::of(FailureKind::System, &error))?;
+    }
+    nodes.retain(|node| node.path.starts_with("/dev"));
+    Ok(nodes)
 }
 
 /// Mounts the root and stages the mounts. Returns where those are, and who the container runs as.
@@ -282,7 +302,7 @@ fn run(
     let runtime = |error: &dyn std::error::Error| failure::of_runtime(error);
     let system = |error: &io::Error| failure::of(FailureKind::System, error);
     let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::Linux)
-        .with_executor(Workload::new(filter, None))
+        .with_executor(Workload::new(filter, None).with_dev(spec::brings_dev(config)))
         .with_root_path(state_root(pod))
         .map_err(|error| runtime(&error))?;
     let mut outputs = Vec::new();

@@ -1,5 +1,5 @@
-//! Which devices a container may use: a filter on its control group (eBPF, since cgroup v2 has no files for it), and the nodes that a
-//! privileged container finds in `/dev`.
+//! Which devices a container may use: a filter on its control group (eBPF, since cgroup v2 has no files for it), the nodes that a
+//! privileged container finds in `/dev`, and those of block volumes.
 //!
 //! libcontainer would apply the rules itself, but only together with a raised memlock limit, which a kernel since 5.11 does not need
 //! and a shim without CAP_SYS_RESOURCE may not set; it also lets every container open `/dev/net/tun`, which containerd does not.
@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use libcgroups::v2::devices::{bpf, program};
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceCgroupBuilder, LinuxDeviceType};
+use podium_shim_protocol::Device;
 use thiserror::Error;
 
 /// Why the device filter could not be set.
@@ -29,6 +30,9 @@ pub(crate) enum DeviceError {
     /// The rule cannot be expressed; a bug.
     #[error("cannot express a device rule")]
     Rule(#[from] oci_spec::OciSpecError),
+    /// What is to be given to the container is not there, or is something else.
+    #[error("{0:?} is no block device")]
+    NoDevice(String),
 }
 
 /// Character devices that every container may use, by major and minor number: null, zero, full, random, urandom, tty, console, ptmx,
@@ -45,11 +49,11 @@ const USUAL: [(i64, Option<i64>); 9] = [
     (136, None),
 ];
 
-/// Lets the processes of a control group use the usual devices only. A privileged container has no filter.
-pub(crate) fn restrict(group: &Path) -> Result<(), DeviceError> {
+/// Lets the processes of a control group use the usual devices only, and those that were `given`. A privileged container has no filter.
+pub(crate) fn restrict(group: &Path, given: &[Node]) -> Result<(), DeviceError> {
     // The kernel reads the licence up to its NUL, which the binding does not add.
     const LICENSE: &str = "Apache-2.0\0";
-    let program = program::Program::from_rules(&rules()?, false)?;
+    let program = program::Program::from_rules(&rules(given)?, false)?;
     let group = fs::File::open(group)?;
     let filter = bpf::prog::load(LICENSE, program.bytecodes())?;
     let attached = bpf::prog::attach(filter, group.as_raw_fd());
@@ -58,7 +62,7 @@ pub(crate) fn restrict(group: &Path) -> Result<(), DeviceError> {
     Ok(attached?)
 }
 
-fn rules() -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {
+fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {
     // Making a node is harmless where using it is not allowed, and images' install scripts do it.
     let mut rules = vec![
         rule(LinuxDeviceType::C, None, None, "m")?,
@@ -66,6 +70,11 @@ fn rules() -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {
     ];
     for (major, minor) in USUAL {
         rules.push(rule(LinuxDeviceType::C, Some(major), minor, "rwm")?);
+    }
+    for node in given {
+        let access = if node.mode & WRITABLE == 0 { "r" } else { "rw" };
+        let (major, minor) = (Some(node.major.into()), Some(node.minor.into()));
+        rules.push(rule(LinuxDeviceType::B, major, minor, access)?);
     }
     Ok(rules)
 }
@@ -97,6 +106,24 @@ pub(crate) struct Node {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+}
+
+/// The bits of a mode that let owner and group write.
+const WRITABLE: u32 = 0o220;
+
+/// A block device as the container of this user and group is to find it.
+pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Node, DeviceError> {
+    let found = fs::metadata(&device.source).ok().filter(|it| it.file_type().is_block_device());
+    let number = found.ok_or_else(|| DeviceError::NoDevice(device.source.clone()))?.rdev();
+    Ok(Node {
+        path: PathBuf::from(&device.destination),
+        kind: 'b',
+        major: rustix::fs::major(number),
+        minor: rustix::fs::minor(number),
+        mode: if device.read_only { 0o440 } else { 0o440 | WRITABLE },
+        uid,
+        gid,
+    })
 }
 
 /// Every device node below `/dev` but those that a container makes for itself. A node that disappears meanwhile is left out.
@@ -131,5 +158,31 @@ fn collect(folder: &Path, nodes: &mut Vec<Node>) {
                 path,
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+
+    use super::*;
+
+    #[test]
+    fn a_block_volume_is_let_through_by_its_numbers_and_no_further_than_asked() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = folder.path().join("disk");
+        mknodat(CWD, &disk, FileType::BlockDevice, Mode::RUSR, makedev(7, 300)).unwrap();
+        let device = |source: &Path, read_only| Device {
+            source: source.display().to_string(),
+            destination: "/dev/data".to_owned(),
+            read_only,
+        };
+        for (read_only, access) in [(false, "rw"), (true, "r")] {
+            let node = given(&device(&disk, read_only), 1, 2).unwrap();
+            let wanted = rule(LinuxDeviceType::B, Some(7), Some(300), access).unwrap();
+            assert_eq!(rules(&[node]).unwrap().last(), Some(&wanted));
+        }
+        let refused = given(&device(Path::new("/dev/null"), false), 0, 0).unwrap_err();
+        assert_eq!(refused.to_string(), "\"/dev/null\" is no block device");
     }
 }

@@ -37,6 +37,10 @@ const MASKED_HARDWARE: [&str; 2] =
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
+/// Where a volume waits that is to be the container's `/dev`, as the node's is for drivers of disks. libcontainer makes its nodes and
+/// links in whatever `/dev` is, and fails at those that are there; so [`crate::workload`] puts the volume in place afterwards.
+pub(crate) const WAITING_DEV: &str = "/dev/.volume";
+
 /// Where programs are looked for if the image does not say.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -54,7 +58,7 @@ pub(crate) struct Parts<'a> {
     pub(crate) cgroup: &'a Path,
     pub(crate) identity: &'a Identity,
     pub(crate) capabilities: &'a BTreeSet<&'static str>,
-    /// The machine's device nodes; used if the container is privileged.
+    /// Device nodes to be made besides the usual ones.
     pub(crate) nodes: &'a [Node],
     /// The process namespace to join, in place of a new one.
     pub(crate) processes: Option<PathBuf>,
@@ -76,7 +80,7 @@ pub(crate) fn build(parts: &Parts<'_>) -> Value {
         linux["maskedPaths"] = json!(MASKED.iter().chain(&MASKED_HARDWARE).collect::<Vec<_>>());
         linux["readonlyPaths"] = json!(READ_ONLY);
     }
-    if security.privileged {
+    if !parts.nodes.is_empty() {
         linux["devices"] = parts.nodes.iter().map(device).collect();
     }
     json!({
@@ -92,6 +96,19 @@ pub(crate) fn build(parts: &Parts<'_>) -> Value {
 pub(crate) fn is_filtered(container: &ContainerConfig) -> bool {
     let wanted = container.security.seccomp == podium_shim_protocol::Seccomp::RuntimeDefault;
     wanted && !container.security.privileged
+}
+
+/// Whether one of the container's mounts is its `/dev`.
+pub(crate) fn brings_dev(container: &ContainerConfig) -> bool {
+    container.mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"))
+}
+
+/// Where libcontainer is to mount what the container finds at `destination`.
+fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
+    match Path::new(destination).strip_prefix("/dev") {
+        Ok(rest) if brings_dev(container) => Path::new(WAITING_DEV).iter().chain(rest).collect(),
+        Ok(_) | Err(_) => PathBuf::from(destination),
+    }
 }
 
 fn namespaces(parts: &Parts<'_>) -> Vec<Value> {
@@ -115,8 +132,8 @@ fn process(parts: &Parts<'_>) -> Value {
     let identity = parts.identity;
     let names: Vec<String> = parts.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
     let mut held = names.clone();
-    if is_filtered(container) {
-        // Lent for loading the filter.
+    if is_filtered(container) || brings_dev(container) {
+        // Lent for loading the filter, and for mounting `/dev`.
         held.push("CAP_SYS_ADMIN".to_owned());
     }
     let cwd = if container.working_dir.is_empty() { "/" } else { container.working_dir.as_str() };
@@ -161,12 +178,10 @@ fn environment(parts: &Parts<'_>) -> Vec<String> {
 /// The kernel's filesystems, then the container's own mounts, outer before inner.
 fn mounts(parts: &Parts<'_>) -> Vec<Value> {
     let container = parts.container;
-    let mut mounts: Vec<Value> = kernel_mounts(parts)
-        .into_iter()
-        .filter(|mount| {
-            !container.mounts.iter().any(|own| mount["destination"] == own.destination.as_str())
-        })
-        .collect();
+    let points = container.mounts.iter().map(|own| json!(mount_point(container, &own.destination)));
+    let points: Vec<Value> = points.collect();
+    let mut mounts = kernel_mounts(parts);
+    mounts.retain(|mount| !points.contains(&mount["destination"]));
     let mut own: Vec<_> = container.mounts.iter().zip(parts.sources).collect();
     own.sort_by_key(|(mount, _)| Path::new(&mount.destination).components().count());
     for (mount, source) in own {
@@ -177,7 +192,7 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
             Propagation::Bidirectional => "rshared",
         };
         mounts.push(json!({
-            "destination": mount.destination, "type": "bind", "source": source,
+            "destination": mount_point(container, &mount.destination), "type": "bind", "source": source,
             "options": ["rbind", access, propagation],
         }));
     }
@@ -293,6 +308,18 @@ mod tests {
         assert_eq!(spec["process"]["capabilities"]["permitted"], json!(["CAP_KILL"]));
         assert_eq!(spec["linux"]["maskedPaths"], json!([]));
         assert_eq!(spec["linux"]["namespaces"], json!([{ "type": "mount" }, { "type": "cgroup" }]));
+    }
+
+    #[test]
+    fn a_volume_that_is_to_be_dev_waits_in_the_usual_one_with_what_lies_in_it() {
+        let mount =
+            |destination: &str| Mount { destination: destination.to_owned(), ..Mount::default() };
+        let mounts = vec![mount("/dev/termination-log"), mount("/dev/"), mount("/devices")];
+        let spec = spec(&PodConfig::default(), &ContainerConfig { mounts, ..container() });
+        let all = spec["mounts"].as_array().unwrap().iter();
+        let order: Vec<&str> = all.map(|mount| mount["destination"].as_str().unwrap()).collect();
+        assert!(order.contains(&"/dev"));
+        assert!(order.ends_with(&["/dev/.volume", "/devices", "/dev/.volume/termination-log"]));
     }
 
     #[test]

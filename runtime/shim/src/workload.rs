@@ -1,4 +1,4 @@
-//! The last steps inside a container before its program runs: finding the program, loading the filter, and undoing
+//! The last steps inside a container before its program runs: mounting a `/dev` of its own, finding the program, loading the filter, and undoing
 //! what the shim did to its own signals.
 #![allow(unsafe_code)]
 
@@ -16,7 +16,7 @@ use rustix::thread::{
 };
 
 use crate::seccomp::Filter;
-use crate::terminal;
+use crate::{spec, terminal};
 
 /// Begins every message about a program that cannot be run, for the shim to tell this from other failures.
 pub(crate) const CANNOT_EXECUTE: &str = "cannot execute ";
@@ -27,12 +27,19 @@ pub(crate) struct Workload {
     filter: Option<Filter>,
     /// What the program finds its terminal to be. Set from inside, for by the time the shim has the master, the program runs.
     size: Option<TerminalSize>,
+    /// A volume waits at [`spec::WAITING_DEV`].
+    brings_dev: bool,
 }
 
 impl Workload {
     /// With a filter, the process must have been lent CAP_SYS_ADMIN ([`crate::spec`] does that).
     pub(crate) fn new(filter: Option<Filter>, size: Option<TerminalSize>) -> Self {
-        Self { filter, size }
+        Self { filter, size, brings_dev: false }
+    }
+
+    /// For the first process of a container that may bring its `/dev`, which takes the same loan.
+    pub(crate) fn with_dev(self, brings_dev: bool) -> Self {
+        Self { brings_dev, ..self }
     }
 }
 
@@ -52,12 +59,16 @@ impl Executor for Workload {
             .flatten()
             .find_map(|variable| variable.strip_prefix("PATH="))
             .unwrap_or_default();
+        if self.brings_dev {
+            rustix::mount::mount_bind_recursive(spec::WAITING_DEV, "/dev")
+                .map_err(|error| refused(format!("cannot mount the volume on /dev: {error}")))?;
+        }
         find(program, path)
             .map_err(|reason| refused(format!("{CANNOT_EXECUTE}{program:?}: {reason}")))?;
         if let Some(filter) = &self.filter {
-            confine(filter).map_err(|error| refused(format!("cannot load the filter: {error}")))?;
+            filter.load().map_err(|error| refused(format!("cannot load the filter: {error}")))?;
         }
-        Ok(())
+        give_back().map_err(|error| refused(format!("cannot give up a capability: {error}")))
     }
 
     /// Becomes the program. By now the process counts as started, so that a failure can only be told on its standard error and by the
@@ -83,9 +94,8 @@ impl Executor for Workload {
     }
 }
 
-/// Loads the filter, and gives back what was lent for that. The bounding set never had it, so no later program can get it again.
-fn confine(filter: &Filter) -> std::io::Result<()> {
-    filter.load()?;
+/// Gives back what was lent for these steps. The bounding set never had it, so no later program can get it again.
+fn give_back() -> std::io::Result<()> {
     if !capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN)? {
         let mut sets = capabilities(None)?;
         sets.effective.remove(CapabilitySet::SYS_ADMIN);

@@ -132,14 +132,15 @@ impl Checker<'_> {
 
     fn disks(&mut self, at: &str, disks: Vec<document::Storage>) -> Vec<Storage> {
         let mut names = BTreeSet::new();
-        let check = |(number, document::Storage { name, disk })| {
+        let check = |(number, document::Storage { name, disk, volumes })| {
             let field = format!("{at}[{number}].name");
             self.label(&field, &name);
             if name.len() > STORAGE_NAME_MAX || !names.insert(name.clone()) {
                 let reason = format!("must be no other's, and at most {STORAGE_NAME_MAX} letters");
                 self.problem(field, reason);
             }
-            Storage { name, disk: self.drives(&format!("{at}[{number}].disk"), disk) }
+            let disk = self.drives(&format!("{at}[{number}].disk"), disk);
+            Storage { name, disk, volumes: volumes.unwrap_or_default() }
         };
         disks.into_iter().enumerate().map(check).collect()
     }

@@ -20,7 +20,7 @@ pub struct Machine {
     /// Where and how STATE is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<State>,
-    /// More disks, for volumes of the kind `hostPath`.
+    /// More disks, for volumes of the kind `hostPath` and of the class `local`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<Storage>,
     /// Links, addresses and name servers; DHCP on every port if left out.
@@ -123,6 +123,9 @@ pub struct Storage {
     pub name: String,
     /// Which blank disks may be taken for it.
     pub disk: Disk,
+    /// New volumes of the class `local` lie here, and no longer on STATE.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<bool>,
 }
 
 /// `machine.time:`

@@ -3,7 +3,9 @@
 //! Registers are named as in the kernel's 32-bit scheme: [`Register(0)`](Register) is `NFT_REG32_00`. A value longer than
 //! four bytes takes the registers that follow.
 
-use super::message::Attributes;
+use std::time::Duration;
+
+use super::message::{Attributes, FAMILY_IPV6};
 
 /// A 32-bit register.
 #[derive(Clone, Copy, Debug)]
@@ -11,7 +13,7 @@ pub(crate) struct Register(pub(crate) u32);
 
 impl Register {
     /// `NFT_REG32_00` is 8.
-    fn number(self) -> u32 {
+    pub(crate) fn number(self) -> u32 {
         8 + self.0
     }
 }
@@ -27,9 +29,36 @@ pub(crate) enum Header {
 
 /// What a rule does with a packet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum Verdict<'a> {
     /// On to the next hook.
     Accept,
+    /// It ends here, without a word.
+    Drop,
+    /// Back to the chain that jumped here.
+    Return,
+    /// Through that chain, and then on.
+    Jump(&'a str),
+    /// Through that chain, in place of the rest of this one.
+    Goto(&'a str),
+}
+
+impl Verdict<'_> {
+    /// As the data of a rule or of an element.
+    pub(crate) fn write(self, data: &mut Attributes) {
+        let (code, chain): (i32, _) = match self {
+            Self::Accept => (1, None),
+            Self::Drop => (0, None),
+            Self::Return => (-5, None),
+            Self::Jump(chain) => (-3, Some(chain)),
+            Self::Goto(chain) => (-4, Some(chain)),
+        };
+        data.nest(2, |it| {
+            it.bytes(1, &code.to_be_bytes());
+            if let Some(chain) = chain {
+                it.string(2, chain);
+            }
+        });
+    }
 }
 
 /// A rule's expressions, being written.
@@ -39,7 +68,8 @@ pub(crate) struct Expressions<'a>(pub(crate) &'a mut Attributes);
 const LIST_ELEMENT: u16 = 1;
 
 impl Expressions<'_> {
-    fn push(&mut self, name: &str, fill: impl FnOnce(&mut Attributes)) -> &mut Self {
+    /// Any expression, by the kernel's name for it.
+    pub(crate) fn push(&mut self, name: &str, fill: impl FnOnce(&mut Attributes)) -> &mut Self {
         self.0.nest(LIST_ELEMENT, |it| {
             it.string(1, name).nest(2, fill);
         });
@@ -62,8 +92,13 @@ impl Expressions<'_> {
     /// The transport protocol's number into a register.
     pub(crate) fn protocol(&mut self, to: Register) -> &mut Self {
         const META_L4PROTO: u32 = 16;
+        self.meta(to, META_L4PROTO)
+    }
+
+    /// What the kernel knows about the packet (`nft_meta_keys`) into a register.
+    pub(crate) fn meta(&mut self, to: Register, key: u32) -> &mut Self {
         self.push("meta", |it| {
-            it.number(1, to.number()).number(2, META_L4PROTO);
+            it.number(1, to.number()).number(2, key);
         })
     }
 
@@ -75,7 +110,7 @@ impl Expressions<'_> {
             it.number(1, register.number()).number(2, CT_STATUS);
         });
         // The kernel's own word, in host order.
-        self.mask(register, DESTINATION_NAT.to_ne_bytes()).compare(register, false, &[0; 4])
+        self.mask(register, &DESTINATION_NAT.to_ne_bytes()).compare(register, false, &[0; 4])
     }
 
     /// Goes on only if the register's first bytes are (or are not) `value`.
@@ -88,14 +123,15 @@ impl Expressions<'_> {
     }
 
     /// Keeps only the bits of `mask` in a register.
-    pub(crate) fn mask(&mut self, register: Register, mask: [u8; 4]) -> &mut Self {
+    pub(crate) fn mask(&mut self, register: Register, mask: &[u8]) -> &mut Self {
+        let bytes = u32::try_from(mask.len()).unwrap_or(u32::MAX);
         self.push("bitwise", |it| {
-            it.number(1, register.number()).number(2, register.number()).number(3, 4);
+            it.number(1, register.number()).number(2, register.number()).number(3, bytes);
             it.nest(4, |it| {
-                it.bytes(1, &mask);
+                it.bytes(1, mask);
             });
             it.nest(5, |it| {
-                it.bytes(1, &[0; 4]);
+                it.bytes(1, &vec![0; mask.len()]);
             });
         })
     }
@@ -130,6 +166,30 @@ impl Expressions<'_> {
         })
     }
 
+    /// Puts a key and its value into a map for a time; a key that is there keeps its value and gets the time anew. Ends the rule if
+    /// the map is full.
+    pub(crate) fn remember(
+        &mut self,
+        map: &str,
+        (key, value): (Register, Register),
+        time: Duration,
+    ) -> &mut Self {
+        const UPDATE: u32 = 1;
+        let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        self.push("dynset", |it| {
+            it.string(1, map).number(3, UPDATE).number(4, key.number()).number(5, value.number());
+            it.bytes(6, &milliseconds.to_be_bytes());
+        })
+    }
+
+    /// Takes a key out of a map that [`Self::remember`] fills. The kernel wants to be told a value, and does not look at it.
+    pub(crate) fn forget(&mut self, map: &str, (key, value): (Register, Register)) -> &mut Self {
+        const DELETE: u32 = 2;
+        self.push("dynset", |it| {
+            it.string(1, map).number(3, DELETE).number(4, key.number()).number(5, value.number());
+        })
+    }
+
     /// A random number below `count`, in host order.
     pub(crate) fn random(&mut self, to: Register, count: u32) -> &mut Self {
         const RANDOM: u32 = 1;
@@ -139,21 +199,24 @@ impl Expressions<'_> {
     }
 
     /// Rewrites the destination to the address and port in two registers.
-    pub(crate) fn destination(&mut self, address: Register, port: Register) -> &mut Self {
+    pub(crate) fn destination(
+        &mut self,
+        family: u8,
+        address: Register,
+        port: Register,
+    ) -> &mut Self {
         const DNAT: u32 = 1;
         self.push("nat", |it| {
-            it.number(1, DNAT).number(2, u32::from(super::message::FAMILY_IPV4));
+            it.number(1, DNAT).number(2, u32::from(family));
             it.number(3, address.number()).number(5, port.number());
         })
     }
 
     /// Rewrites the source to the address in a register.
-    pub(crate) fn source(&mut self, address: Register) -> &mut Self {
+    pub(crate) fn source(&mut self, family: u8, address: Register) -> &mut Self {
         const SNAT: u32 = 0;
         self.push("nat", |it| {
-            it.number(1, SNAT)
-                .number(2, u32::from(super::message::FAMILY_IPV4))
-                .number(3, address.number());
+            it.number(1, SNAT).number(2, u32::from(family)).number(3, address.number());
         })
     }
 
@@ -176,12 +239,12 @@ impl Expressions<'_> {
         self.push("notrack", |_| {})
     }
 
-    /// Answers "port unreachable" (ICMP type 3, code 3), which a client sees as a refused connection.
-    pub(crate) fn refuse(&mut self) -> &mut Self {
+    /// Answers "port unreachable" in the ICMP of the table's family, which a client sees as a refused connection.
+    pub(crate) fn refuse(&mut self, family: u8) -> &mut Self {
         const ICMP_UNREACHABLE: u32 = 0;
-        const PORT_UNREACHABLE: u8 = 3;
+        let code = if family == FAMILY_IPV6 { 4 } else { 3 };
         self.push("reject", |it| {
-            it.number(1, ICMP_UNREACHABLE).bytes(2, &[PORT_UNREACHABLE]);
+            it.number(1, ICMP_UNREACHABLE).bytes(2, &[code]);
         })
     }
 
@@ -193,16 +256,10 @@ impl Expressions<'_> {
         })
     }
 
-    /// Ends the packet's way through this hook.
-    pub(crate) fn verdict(&mut self, verdict: Verdict) -> &mut Self {
-        let Verdict::Accept = verdict;
-        const NF_ACCEPT: u32 = 1;
+    /// Says where the packet goes on.
+    pub(crate) fn verdict(&mut self, verdict: Verdict<'_>) -> &mut Self {
         self.push("immediate", |it| {
-            it.number(1, 0).nest(2, |it| {
-                it.nest(2, |it| {
-                    it.number(1, NF_ACCEPT);
-                });
-            });
+            it.number(1, 0).nest(2, |it| verdict.write(it));
         })
     }
 }

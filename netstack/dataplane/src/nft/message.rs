@@ -11,8 +11,10 @@ const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
 /// Marks an attribute that holds attributes.
 const NESTED: u16 = 0x8000;
-/// `NFPROTO_IPV4`: the only family of our table.
+/// `NFPROTO_IPV4`.
 pub(crate) const FAMILY_IPV4: u8 = 2;
+/// `NFPROTO_IPV6`.
+pub(crate) const FAMILY_IPV6: u8 = 10;
 
 /// `nf_tables_msg_types`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,10 +22,12 @@ pub(crate) const FAMILY_IPV4: u8 = 2;
 pub(crate) enum Kind {
     NewTable = 0,
     NewChain = 3,
+    GetChain = 4,
     DeleteChain = 5,
     NewRule = 6,
     DeleteRule = 8,
     NewSet = 9,
+    GetSet = 10,
     DeleteSet = 11,
     NewElement = 12,
     GetElement = 13,
@@ -36,7 +40,7 @@ pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
     pub(crate) fn bytes(&mut self, kind: u16, value: &[u8]) -> &mut Self {
-        // A single attribute never comes near 64 KiB here: the largest is a nest, and those are measured below.
+        // A single attribute never comes near 64 KiB here: the largest is a list of elements, and those come in parts.
         let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());
@@ -73,11 +77,13 @@ pub(crate) struct Batch {
     bytes: Vec<u8>,
     sequence: u32,
     last: Option<usize>,
+    /// Of the tables that it is about.
+    family: u8,
 }
 
 impl Batch {
-    pub(crate) fn new() -> Self {
-        let mut batch = Self { bytes: Vec::new(), sequence: 0, last: None };
+    pub(crate) fn new(family: u8) -> Self {
+        let mut batch = Self { bytes: Vec::new(), sequence: 0, last: None, family };
         batch.header(BATCH_BEGIN, REQUEST, 0, SUBSYSTEM, &[]);
         batch
     }
@@ -116,7 +122,7 @@ impl Batch {
         let mut attributes = Attributes::default();
         fill(&mut attributes);
         self.last = Some(self.bytes.len());
-        self.header((SUBSYSTEM << 8) | kind as u16, REQUEST | flags, FAMILY_IPV4, 0, &attributes.0);
+        self.header((SUBSYSTEM << 8) | kind as u16, REQUEST | flags, self.family, 0, &attributes.0);
     }
 
     fn header(&mut self, kind: u16, flags: u16, family: u8, resource: u16, attributes: &[u8]) {
@@ -126,16 +132,21 @@ impl Batch {
 }
 
 /// A request for everything of a kind.
-pub(crate) fn dump(kind: Kind, fill: impl FnOnce(&mut Attributes)) -> Vec<u8> {
-    request((SUBSYSTEM << 8) | kind as u16, DUMP, fill)
+pub(crate) fn dump(family: u8, kind: Kind, fill: impl FnOnce(&mut Attributes)) -> Vec<u8> {
+    request(family, (SUBSYSTEM << 8) | kind as u16, DUMP, fill)
 }
 
 /// A message that is no part of a transaction; its kind has a subsystem of netfilter in front.
-pub(crate) fn request(kind: u16, flags: u16, fill: impl FnOnce(&mut Attributes)) -> Vec<u8> {
+pub(crate) fn request(
+    family: u8,
+    kind: u16,
+    flags: u16,
+    fill: impl FnOnce(&mut Attributes),
+) -> Vec<u8> {
     let mut attributes = Attributes::default();
     fill(&mut attributes);
     let mut bytes = Vec::new();
-    write(&mut bytes, kind, REQUEST | flags, 1, (FAMILY_IPV4, 0), &attributes.0);
+    write(&mut bytes, kind, REQUEST | flags, 1, (family, 0), &attributes.0);
     bytes
 }
 
@@ -204,7 +215,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read() {
-        let mut batch = Batch::new();
+        let mut batch = Batch::new(FAMILY_IPV4);
         batch.create(Kind::NewTable, |it| {
             it.string(1, "podium").nest(2, |it| {
                 it.number(7, 0x0102_0304);

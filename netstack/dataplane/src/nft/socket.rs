@@ -37,8 +37,10 @@ impl NftSocket {
         let _ = nix::sys::socket::setsockopt(
             &socket,
             nix::sys::socket::sockopt::SndBufForce,
-            &(32 << 20),
+            &(128 << 20),
         );
+        // A refusal would else bring the whole message back, and many of them would not fit.
+        socket.set_cap_ack(true).map_err(NftError::Io)?;
         Ok(Self(socket))
     }
 
@@ -48,7 +50,7 @@ impl NftSocket {
             return Ok(());
         }
         let (bytes, last) = batch.finish();
-        self.0.send_to(&bytes, &SocketAddr::new(0, 0), 0).map_err(NftError::Io)?;
+        self.send(&bytes)?;
         let mut first_refusal = None;
         loop {
             let datagram = self.receive()?;
@@ -58,7 +60,7 @@ impl NftSocket {
                     let source = io::Error::from_raw_os_error(-code);
                     first_refusal = Some(NftError::Refused { message: message.sequence, source });
                 }
-                // 1 is the transaction as a whole; after that, nothing more comes.
+                // 1 is the transaction as a whole; after that, nothing more need come.
                 if message.sequence == last || (message.sequence == 1 && code != 0) {
                     return first_refusal.map_or(Ok(()), Err);
                 }
@@ -68,7 +70,7 @@ impl NftSocket {
 
     /// The payloads (after the nfgenmsg) of all messages of a dump. A thing that is not there is an empty dump.
     pub(crate) fn dump(&self, request: &[u8]) -> Result<Vec<Vec<u8>>, NftError> {
-        self.0.send_to(request, &SocketAddr::new(0, 0), 0).map_err(NftError::Io)?;
+        self.send(request)?;
         let mut all = Vec::new();
         loop {
             let datagram = self.receive()?;
@@ -93,7 +95,7 @@ impl NftSocket {
 
     /// Asks for one thing outside a transaction, with [`ACK`](super::message::ACK).
     pub(crate) fn ask(&self, request: &[u8]) -> Result<(), NftError> {
-        self.0.send_to(request, &SocketAddr::new(0, 0), 0).map_err(NftError::Io)?;
+        self.send(request)?;
         loop {
             let datagram = self.receive()?;
             if let Some(answer) = received(&datagram).find(|message| message.kind == NLMSG_ERROR) {
@@ -103,6 +105,14 @@ impl NftSocket {
                 };
             }
         }
+    }
+
+    /// First throws away what is left of the last answer, which would pass for the next: a refusal may come in more parts than were
+    /// read, or than had room.
+    fn send(&self, request: &[u8]) -> Result<(), NftError> {
+        let at_once = nix::sys::socket::MsgFlags::MSG_DONTWAIT.bits();
+        while self.0.recv(&mut Vec::<u8>::new(), at_once).is_ok() {}
+        self.0.send_to(request, &SocketAddr::new(0, 0), 0).map(drop).map_err(NftError::Io)
     }
 
     fn receive(&self) -> Result<Vec<u8>, NftError> {

@@ -28,6 +28,8 @@ pub(super) struct Tunnel {
     pub(super) endpoint: Option<SocketAddr>,
     /// What may come from it, and is sent to it.
     pub(super) allowed: BTreeSet<Cidr>,
+    /// After so long without a packet it is sent an empty one; 0: never.
+    pub(super) keepalive_seconds: u16,
 }
 
 /// One thing to tell the kernel.
@@ -40,6 +42,7 @@ pub(super) enum Step {
         allowed: BTreeSet<Cidr>,
         replace: bool,
     },
+    KeepAlive(PublicKey, u16),
     RemoveTunnel(PublicKey),
     Tell(NeighbourTable, Neighbour),
     Forget(NeighbourTable, Neighbour),
@@ -55,6 +58,11 @@ pub(super) fn plan(want: &Tables, have: &Tables) -> Vec<Step> {
             .iter()
             .filter_map(|(key, tunnel)| set_tunnel(*key, tunnel, have.tunnels.get(key))),
     );
+    for (key, tunnel) in &want.tunnels {
+        if tunnel.keepalive_seconds != have.tunnels.get(key).map_or(0, |it| it.keepalive_seconds) {
+            steps.push(Step::KeepAlive(*key, tunnel.keepalive_seconds));
+        }
+    }
     let new = difference(&want.forwarding, &have.forwarding);
     steps.extend(new.map(|(mac, address)| {
         Step::Tell(NeighbourTable::Forwarding, Neighbour { address: *address, mac: *mac })
@@ -82,7 +90,7 @@ pub(super) fn plan(want: &Tables, have: &Tables) -> Vec<Step> {
 /// Replacing what a tunnel may carry empties it for a moment, so that is done only if something must go.
 fn set_tunnel(key: PublicKey, want: &Tunnel, have: Option<&Tunnel>) -> Option<Step> {
     let Some(have) = have else {
-        let Tunnel { endpoint, allowed } = want.clone();
+        let Tunnel { endpoint, allowed, .. } = want.clone();
         return Some(Step::SetTunnel { key, endpoint, allowed, replace: true });
     };
     let endpoint = want.endpoint.filter(|endpoint| have.endpoint != Some(*endpoint));
@@ -136,6 +144,7 @@ mod tests {
             for (third, (peer, last)) in owners {
                 let tunnel = tables.tunnels.entry(key(peer)).or_default();
                 tunnel.endpoint = Some(SocketAddr::from(([10, 77, 0, last], 51820)));
+                tunnel.keepalive_seconds = last.into();
                 tunnel.allowed.insert(part(third));
                 tables.neighbours.insert(IpAddr::from([10, 244, third, 1]), [peer; 6]);
                 tables.forwarding.insert([third; 6], IpAddr::from([10, 77, 0, last]));
@@ -159,6 +168,9 @@ mod tests {
                         tunnel.allowed.clear();
                     }
                     tunnel.allowed.extend(allowed);
+                }
+                Step::KeepAlive(key, seconds) => {
+                    kernel.tunnels.get_mut(&key).expect("a tunnel").keepalive_seconds = seconds;
                 }
                 Step::RemoveTunnel(key) => assert!(kernel.tunnels.remove(&key).is_some()),
                 Step::Tell(NeighbourTable::Addresses, it) => {
@@ -206,6 +218,7 @@ mod tests {
         let tunnel = |parts: &[u8]| Tunnel {
             endpoint: Some(SocketAddr::from(([10, 77, 0, 1], 51820))),
             allowed: parts.iter().map(|third| part(*third)).collect(),
+            keepalive_seconds: 0,
         };
         let gained = set_tunnel(key(1), &tunnel(&[1, 2]), Some(&tunnel(&[1])));
         let allowed = BTreeSet::from([part(2)]);

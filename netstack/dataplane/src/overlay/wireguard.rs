@@ -115,6 +115,7 @@ impl WireGuard {
                 let Some((key, part)) = tunnel(&peer) else { continue };
                 let tunnel = tunnels.entry(key).or_default();
                 tunnel.endpoint = tunnel.endpoint.or(part.endpoint);
+                tunnel.keepalive_seconds = tunnel.keepalive_seconds.max(part.keepalive_seconds);
                 tunnel.allowed.extend(part.allowed);
             }
         }
@@ -141,6 +142,21 @@ impl WireGuard {
         }
         let peers = WireguardAttribute::Peers(vec![WireguardPeer(peer)]);
         self.set(link, vec![peers], "telling WireGuard of a peer")
+    }
+
+    /// Has a peer sent an empty packet now, and whenever it has got none for so long; never if that is 0.
+    pub(super) fn keep_alive(
+        &mut self,
+        link: u32,
+        key: PublicKey,
+        seconds: u16,
+    ) -> Result<(), WireGuardError> {
+        let peer = vec![
+            WireguardPeerAttribute::PublicKey(key.bytes()),
+            WireguardPeerAttribute::PersistentKeepalive(seconds),
+        ];
+        let peers = WireguardAttribute::Peers(vec![WireguardPeer(peer)]);
+        self.set(link, vec![peers], "keeping a tunnel of WireGuard open")
     }
 
     /// Removes a peer.
@@ -246,6 +262,9 @@ fn tunnel(peer: &WireguardPeer) -> Option<(PublicKey, Tunnel)> {
         match attribute {
             WireguardPeerAttribute::PublicKey(bytes) => key = Some(PublicKey::from_bytes(*bytes)),
             WireguardPeerAttribute::Endpoint(endpoint) => tunnel.endpoint = Some(*endpoint),
+            WireguardPeerAttribute::PersistentKeepalive(seconds) => {
+                tunnel.keepalive_seconds = *seconds;
+            }
             WireguardPeerAttribute::AllowedIps(allowed) => {
                 tunnel.allowed.extend(allowed.iter().filter_map(cidr));
             }

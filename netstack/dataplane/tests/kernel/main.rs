@@ -1,5 +1,10 @@
 //! The data path against the kernel: nodes and their pods as network namespaces, real connections between them.
 
+mod affinity;
 mod namespace;
 mod overlay;
+mod scale;
 mod services;
+mod site;
+mod underlay;
+mod ways;

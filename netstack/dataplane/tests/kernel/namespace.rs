@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
 
@@ -46,23 +46,28 @@ impl Namespace {
         })
     }
 
-    /// A server that answers every connection with `name` and the client's address.
+    /// A server that answers every connection, of either family, with `name` and the client's address.
     pub(crate) fn serve(&self, port: u16, name: &'static str) {
         let listener =
-            self.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("listen"));
+            self.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("listen"));
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.expect("accept");
-                let client = stream.peer_addr().expect("the client").ip();
+                let client = stream.peer_addr().expect("the client").ip().to_canonical();
                 // A client that is gone already has its answer.
                 let _ = write!(stream, "{name} {client}");
             }
         });
     }
 
-    pub(crate) fn ask(&self, address: Ipv4Addr, port: u16) -> std::io::Result<(String, IpAddr)> {
+    pub(crate) fn ask(
+        &self,
+        address: impl Into<IpAddr>,
+        port: u16,
+    ) -> std::io::Result<(String, IpAddr)> {
+        let server = SocketAddr::new(address.into(), port);
         self.run(|| {
-            let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, port)), LIMIT)?;
+            let mut stream = TcpStream::connect_timeout(&server, LIMIT)?;
             stream.set_read_timeout(Some(LIMIT))?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer)?;
@@ -78,15 +83,15 @@ pub(crate) fn cidr(text: &str) -> Cidr {
 
 /// Makes the calling thread's namespace a router, as PID 1 does with the machine.
 pub(crate) fn route_packets() {
-    for name in ["conf/all/rp_filter", "conf/default/rp_filter"] {
+    for name in ["ipv4/conf/all/rp_filter", "ipv4/conf/default/rp_filter"] {
         write_setting(name, "0");
     }
-    write_setting("ip_forward", "1");
+    for name in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
+        write_setting(name, "1");
+    }
 }
 
-fn write_setting(name: &str, value: &str) {
-    // Of the thread's own namespace: /proc/sys/net follows the process that opens it.
-    std::fs::write(format!("/proc/thread-self/net/../../../sys/net/ipv4/{name}"), value)
-        .or_else(|_| std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value))
-        .expect(name);
+/// Of the thread's own namespace: /proc/sys/net follows the thread that opens it.
+pub(crate) fn write_setting(name: &str, value: &str) {
+    std::fs::write(format!("/proc/sys/net/{name}"), value).expect(name);
 }

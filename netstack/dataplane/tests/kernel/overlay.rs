@@ -13,8 +13,8 @@ use podium_dataplane::overlay::{
     WIREGUARD_PORT,
 };
 use podium_dataplane::{
-    Dataplane, DataplaneConfig, Endpoint, NODE_LINK, PodLink, Protocol, ServiceAddress,
-    ServiceTable, link_name,
+    Dataplane, DataplaneConfig, Endpoint, FamilyConfig, NODE_LINK, PodLink, Protocol,
+    ServiceAddress, ServiceTable, link_name,
 };
 use podium_link::Cidr;
 use podium_link::netlink::{Netlink, Route};
@@ -30,14 +30,14 @@ const HEADERS: usize = 28;
 
 /// How packets reach other nodes, without the node's own key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+pub(crate) enum Mode {
     WireGuard,
     Vxlan,
     Routes,
 }
 
 impl Mode {
-    fn of(self, number: u8) -> OverlayMode {
+    pub(crate) fn of(self, number: u8) -> OverlayMode {
         match self {
             Self::WireGuard => OverlayMode::WireGuard(key(number)),
             Self::Vxlan => OverlayMode::Vxlan,
@@ -50,12 +50,12 @@ impl Mode {
     }
 }
 
-fn key(number: u8) -> PrivateKey {
+pub(crate) fn key(number: u8) -> PrivateKey {
     PrivateKey::new([number; 32])
 }
 
 /// The modes that this kernel has.
-fn modes() -> Vec<Mode> {
+pub(crate) fn modes() -> Vec<Mode> {
     let mut modes = vec![Mode::Vxlan, Mode::Routes];
     let make = || Netlink::open().expect("rtnetlink").add_wireguard("probe", 1420);
     let made = Namespace::new().run(make);
@@ -143,7 +143,7 @@ impl Node {
         });
         let name = link_name("0b1a1a6e-3f0e-4a57-9f0c-0f3f6e9f1a2b");
         let address = pod_address(number);
-        let link = PodLink { name: &name, namespace: pod.as_fd(), address };
+        let link = PodLink { name: &name, namespace: pod.as_fd(), addresses: &[address.into()] };
         namespace.run(|| dataplane.attach_pod(&link)).expect("attach");
         let overlay = namespace.run(|| open_overlay(number, mode));
         Self { number, mode, namespace, pod, dataplane, overlay }
@@ -168,7 +168,7 @@ impl Node {
         assert!(applied.refused.is_empty(), "{:?}", applied.refused);
         let dataplane = &mut self.dataplane;
         self.namespace.run(|| dataplane.apply_mtu(applied.mtu_bytes)).expect("the pods' links");
-        let nodes = numbers.iter().map(|number| underlay(*number)).collect();
+        let nodes = numbers.iter().map(|number| underlay(*number).into()).collect();
         self.dataplane.apply_nodes(&nodes).expect("the nodes' addresses");
         applied
     }
@@ -180,10 +180,12 @@ impl Node {
 
 fn open_dataplane(number: u8) -> Dataplane {
     let config = DataplaneConfig {
-        node_pods: part(number),
-        cluster_pods: cidr("10.244.0.0/16"),
-        services: cidr("10.96.0.0/16"),
-        dns: Ipv4Addr::new(10, 96, 0, 10),
+        families: vec![FamilyConfig {
+            node_pods: part(number),
+            cluster_pods: cidr("10.244.0.0/16"),
+            services: cidr("10.96.0.0/16"),
+            dns: Some(Ipv4Addr::new(10, 96, 0, 10).into()),
+        }],
         mtu_bytes: UPLINK_MTU,
     };
     Dataplane::open(config).expect("a data path")
@@ -201,6 +203,7 @@ fn peer(mode: Mode, number: u8) -> OverlayPeer {
         endpoint: endpoint(mode, number),
         addresses: BTreeSet::from([IpAddr::V4(underlay(number))]),
         pods: vec![part(number)],
+        roams: false,
     }
 }
 
@@ -290,9 +293,9 @@ fn a_service_reaches_an_endpoint_on_another_node() {
         let wire = Wire::new();
         let mut nodes = cluster(&wire, 2, mode);
         nodes[1].pod.serve(8080, "remote");
-        let service = ServiceAddress { address: SERVICE, protocol: Protocol::Tcp, port: 80 };
-        let endpoint = Endpoint { address: pod_address(2), port: 8080 };
-        let table = ServiceTable::from([(service, BTreeSet::from([endpoint]))]);
+        let service = ServiceAddress { address: SERVICE.into(), protocol: Protocol::Tcp, port: 80 };
+        let endpoint = Endpoint { address: pod_address(2).into(), port: 8080 };
+        let table = ServiceTable::from([(service, [endpoint].into_iter().collect())]);
         nodes[0].dataplane.apply_services(&table).expect("the service");
         let (pod, own) = (IpAddr::V4(pod_address(1)), IpAddr::V4(node_address(1)));
         let from_pod = nodes[0].pod.ask(SERVICE, 80).expect("from a pod");
@@ -312,10 +315,11 @@ fn a_port_of_a_node_leads_to_any_pod_and_back_from_wherever_it_is_asked() {
         wire.plug(&outside, 99);
         nodes[0].pod.serve(8080, "near");
         nodes[1].pod.serve(8080, "far");
-        let service = ServiceAddress { address: underlay(1), protocol: Protocol::Tcp, port: PORT };
+        let service =
+            ServiceAddress { address: underlay(1).into(), protocol: Protocol::Tcp, port: PORT };
         let lead_to = |node: &mut Node, number| {
-            let endpoint = Endpoint { address: pod_address(number), port: 8080 };
-            let table = ServiceTable::from([(service, BTreeSet::from([endpoint]))]);
+            let endpoint = Endpoint { address: pod_address(number).into(), port: 8080 };
+            let table = ServiceTable::from([(service, [endpoint].into_iter().collect())]);
             node.dataplane.apply_services(&table).expect("the service");
         };
         let ask = |from: &Namespace| from.ask(underlay(1), PORT).expect("an answer");

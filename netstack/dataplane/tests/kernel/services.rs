@@ -7,8 +7,8 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd as _;
 
 use podium_dataplane::{
-    Dataplane, DataplaneConfig, Endpoint, NODE_LINK, PodLink, Protocol, ServiceAddress,
-    ServiceTable, link_name,
+    Dataplane, DataplaneConfig, Endpoint, FamilyConfig, NODE_LINK, PodLink, Protocol,
+    ServiceAddress, ServiceTable, link_name,
 };
 use podium_link::netlink::Netlink;
 
@@ -52,10 +52,12 @@ impl Node {
     fn open(&self) -> Dataplane {
         self.namespace.run(|| {
             Dataplane::open(DataplaneConfig {
-                node_pods: cidr("10.244.0.0/24"),
-                cluster_pods: cidr("10.244.0.0/16"),
-                services: cidr("10.96.0.0/16"),
-                dns: Ipv4Addr::new(10, 96, 0, 10),
+                families: vec![FamilyConfig {
+                    node_pods: cidr("10.244.0.0/24"),
+                    cluster_pods: cidr("10.244.0.0/16"),
+                    services: cidr("10.96.0.0/16"),
+                    dns: Some(Ipv4Addr::new(10, 96, 0, 10).into()),
+                }],
                 mtu_bytes: 1500,
             })
             .expect("a data path")
@@ -64,18 +66,19 @@ impl Node {
 
     fn attach(&self, dataplane: &mut Dataplane, last: u8, pod: &Namespace) {
         let name = link_name(&uid(last));
-        let link = PodLink { name: &name, namespace: pod.as_fd(), address: pod_address(last) };
+        let link =
+            PodLink { name: &name, namespace: pod.as_fd(), addresses: &[pod_address(last).into()] };
         self.namespace.run(|| dataplane.attach_pod(&link)).expect("attach");
     }
 }
 
 fn service() -> ServiceAddress {
-    ServiceAddress { address: SERVICE, protocol: Protocol::Tcp, port: 80 }
+    ServiceAddress { address: SERVICE.into(), protocol: Protocol::Tcp, port: 80 }
 }
 
 fn table(endpoints: &[u8]) -> ServiceTable {
-    let endpoint = |last: &u8| Endpoint { address: pod_address(*last), port: 8080 };
-    ServiceTable::from([(service(), endpoints.iter().map(endpoint).collect::<BTreeSet<_>>())])
+    let endpoint = |last: &u8| Endpoint { address: pod_address(*last).into(), port: 8080 };
+    ServiceTable::from([(service(), endpoints.iter().map(endpoint).collect())])
 }
 
 #[test]
@@ -134,8 +137,11 @@ fn a_range_that_is_added_is_served_like_the_first() {
     let added = BTreeSet::from([cidr("203.0.113.0/24")]);
     node.namespace.run(|| dataplane.apply_ranges(&added)).expect("a range");
     let mut services = ServiceTable::new();
-    let service = ServiceAddress { address, protocol: Protocol::Tcp, port: 80 };
-    services.insert(service, BTreeSet::from([Endpoint { address: pod_address(3), port: 8080 }]));
+    let service = ServiceAddress { address: address.into(), protocol: Protocol::Tcp, port: 80 };
+    services.insert(
+        service,
+        [Endpoint { address: pod_address(3).into(), port: 8080 }].into_iter().collect(),
+    );
     dataplane.apply_services(&services).expect("apply");
     node.pods[1].serve(8080, "second");
     assert_eq!(
@@ -235,7 +241,7 @@ fn who_sent_to_a_port_of_the_node_too_early_reaches_the_pod_that_takes_it() {
     client.set_read_timeout(Some(LIMIT)).expect("a limit");
     let ask = || client.send(b"who?").and_then(|_| client.recv(&mut [0; 16]));
     assert_eq!(ask().expect_err("nobody").kind(), std::io::ErrorKind::ConnectionRefused);
-    let port = ServiceAddress { address: NODE, protocol: Protocol::Udp, port: 8125 };
+    let port = ServiceAddress { address: NODE.into(), protocol: Protocol::Udp, port: 8125 };
     let taken = table(&[3]).into_values().map(|pod| (port, pod)).collect();
     dataplane.apply_services(&taken).expect("apply");
     assert_eq!(ask().expect("an answer"), "pod".len());
@@ -258,7 +264,9 @@ fn connections_to_a_pod_that_is_gone_are_reset_and_new_ones_refused() {
         clients.into_iter().flat_map(|from| targets.map(|to| connect(from, to))).collect();
     let held: Vec<_> = streams.iter().map(|_| listener.accept().expect("accepted")).collect();
     // The pod takes its end with it, without a word.
-    node.namespace.run(|| dataplane.detach_pod(&link_name(&uid(3)), pod_address(3))).expect("gone");
+    node.namespace
+        .run(|| dataplane.detach_pod(&link_name(&uid(3)), &[pod_address(3).into()]))
+        .expect("gone");
     for stream in &mut streams {
         stream.write_all(b"anybody?").expect("it is not known yet");
         let ended = stream.read(&mut [0; 16]).expect_err("nobody answers");
@@ -276,11 +284,16 @@ fn a_restarted_node_finds_everything_as_it_was() {
     let node = Node::new(2);
     node.pods[1].serve(8080, "second");
     let mut first = node.open();
-    first.apply_services(&table(&[3])).expect("apply");
+    let (mut both, other) = (table(&[3]), ServiceAddress { port: 81, ..service() });
+    both.insert(other, both[&service()].clone());
+    first.apply_services(&both).expect("apply");
     drop(first);
     let mut second = node.open();
-    assert_eq!(second.programmed(), &table(&[3]));
+    assert_eq!(node.pods[0].ask(SERVICE, 81).expect("an answer").0, "second");
+    // What went meanwhile goes when it is first told.
+    second.apply_services(&table(&[3])).expect("apply");
     assert_eq!(node.pods[0].ask(SERVICE, 80).expect("an answer").0, "second");
+    assert!(node.pods[0].ask(SERVICE, 81).is_err());
     assert_eq!(second.apply_services(&table(&[3])).expect("apply"), 0);
     assert_eq!(node.namespace.run(|| second.attached()).expect("links").len(), 2);
 }
@@ -305,28 +318,8 @@ fn a_detached_pod_is_gone_and_detaching_twice_is_no_error() {
     let name = link_name(&uid(2));
     node.namespace.run(|| {
         for _ in 0..2 {
-            dataplane.detach_pod(&name, pod_address(2)).expect("detach");
+            dataplane.detach_pod(&name, &[pod_address(2).into()]).expect("detach");
         }
         assert!(dataplane.attached().expect("links").is_empty());
     });
-}
-
-#[test]
-fn a_thousand_services_are_one_transaction_and_one_change_is_one_change() {
-    let node = Node::new(1);
-    let mut dataplane = node.open();
-    let services = (0..1000u16).map(|index| {
-        let [high, low] = index.to_be_bytes();
-        let address = Ipv4Addr::new(10, 96, 16 + high, low);
-        let endpoints =
-            (2..5).map(|last| Endpoint { address: pod_address(last), port: 8080 }).collect();
-        (ServiceAddress { address, protocol: Protocol::Tcp, port: 80 }, endpoints)
-    });
-    let mut table: ServiceTable = services.collect();
-    assert_eq!(dataplane.apply_services(&table).expect("a thousand"), 1000);
-    if let Some(endpoints) = table.values_mut().next() {
-        endpoints.pop_first();
-    }
-    assert_eq!(dataplane.apply_services(&table).expect("one"), 1);
-    assert_eq!(node.open().programmed(), &table);
 }

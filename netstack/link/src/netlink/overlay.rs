@@ -29,12 +29,14 @@ pub struct Vxlan<'a> {
     pub mac: [u8; 6],
     /// The largest packet inside, in bytes.
     pub mtu: u32,
+    /// Whether it is carried by IPv6, and not by IPv4.
+    pub ipv6: bool,
 }
 
 /// Which of the kernel's tables a neighbour stands in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NeighbourTable {
-    /// Which hardware address an IPv4 address has (what ARP would find out).
+    /// Which hardware address an address has (what ARP or neighbour discovery would find out).
     Addresses,
     /// Behind which underlay address a VXLAN link finds a hardware address (its forwarding database).
     Forwarding,
@@ -68,8 +70,10 @@ impl Netlink {
     /// # Errors
     /// [`NetlinkError`].
     pub fn add_vxlan(&mut self, vxlan: &Vxlan<'_>) -> Result<(), NetlinkError> {
-        let data =
+        let mut data =
             vec![InfoVxlan::Id(vxlan.id), InfoVxlan::Port(vxlan.port), InfoVxlan::Learning(false)];
+        // Its family is that of its own address, which may be any.
+        data.extend(vxlan.ipv6.then_some(InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED)));
         let infos = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(data))];
         let attributes = vec![
             LinkAttribute::IfName(vxlan.name.to_owned()),
@@ -120,7 +124,7 @@ impl Netlink {
     ) -> Result<Vec<Neighbour>, NetlinkError> {
         let mut message = NeighbourMessage::default();
         message.header.family = match table {
-            NeighbourTable::Addresses => AddressFamily::Inet,
+            NeighbourTable::Addresses => AddressFamily::Unspec,
             NeighbourTable::Forwarding => AddressFamily::Bridge,
         };
         let request = RouteNetlinkMessage::GetNeighbour(message);

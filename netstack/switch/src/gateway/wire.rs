@@ -1,9 +1,11 @@
 //! smoltcp's device: two queues of Ethernet frames.
 
 use std::collections::VecDeque;
+use std::net::Ipv4Addr;
 
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::time::Instant;
+use smoltcp::wire::{ArpOperation, ArpPacket, EthernetFrame, EthernetProtocol};
 
 /// An Ethernet frame without its checksum: 1500 bytes of payload and 14 of header.
 const FRAME_BYTES_MAX: usize = 1514;
@@ -16,6 +18,19 @@ pub(super) struct Wire {
 
 pub(super) struct Arrived(Vec<u8>);
 pub(super) struct Leaving<'a>(&'a mut Vec<Vec<u8>>);
+
+/// smoltcp learns only from ARP that is for its own address, and hosts also from a gratuitous one: that becomes an answer to it.
+pub(super) fn heed_gratuitous_arp(frame: &mut [u8], own: Ipv4Addr) {
+    let Ok(mut frame) = EthernetFrame::new_checked(frame) else { return };
+    if frame.ethertype() == EthernetProtocol::Arp
+        && let Ok(mut arp) = ArpPacket::new_checked(frame.payload_mut())
+        && arp.protocol_len() == 4
+        && arp.source_protocol_addr() == arp.target_protocol_addr()
+    {
+        arp.set_operation(ArpOperation::Reply);
+        arp.set_target_protocol_addr(&own.octets());
+    }
+}
 
 impl Device for Wire {
     type RxToken<'a> = Arrived;

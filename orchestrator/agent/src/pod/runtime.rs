@@ -15,6 +15,7 @@ use podium_shim_protocol::{self as protocol, paths};
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::Notify;
 
+use crate::claims::Obstacle;
 use crate::host::Host;
 use crate::interface::{PodRef, PulledImage};
 use crate::sandbox::{self, describe};
@@ -86,7 +87,12 @@ impl PodRuntime {
 
     /// The address at which others know the pod.
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        self.known(|known| known.running.addresses.first().copied())
+        let given = self.known(|known| known.running.addresses.first().copied())?;
+        if self.is_on_host() { self.host.addresses.borrow().first().copied() } else { Some(given) }
+    }
+
+    fn is_on_host(&self) -> bool {
+        self.pod().spec.as_ref().and_then(|spec| spec.host_network) == Some(true)
     }
 
     /// The log of an instance.
@@ -99,7 +105,12 @@ impl PodRuntime {
         match command {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
                 Ok(()) => PodEvent::VolumesReady,
-                Err(message) => PodEvent::VolumesFailed { message },
+                Err(Obstacle::Failed(message) | Obstacle::Unanswered(message)) => {
+                    PodEvent::VolumesFailed { message }
+                }
+                Err(Obstacle::Unattached(message) | Obstacle::AttachFailed(message)) => {
+                    PodEvent::VolumesNotAttached { message }
+                }
             }),
             PodCommand::AttachNetwork => Some(match self.attach_network().await {
                 Ok(addresses) => PodEvent::NetworkAttached { addresses },
@@ -152,7 +163,7 @@ impl PodRuntime {
         }
     }
 
-    async fn prepare_volumes(self: &Arc<Self>) -> Result<(), String> {
+    async fn prepare_volumes(self: &Arc<Self>) -> Result<(), Obstacle> {
         self.pin_volume_images().await?;
         let runtime = Arc::clone(self);
         let volumes = self
@@ -167,7 +178,15 @@ impl PodRuntime {
                 runtime.host.volumes.set_up(&pod, &runtime.volume_folders(), &facts)
             })
             .await?;
+        // They are kept up to date whether or not the rest comes.
         self.known(|known| known.volumes = volumes);
+        let pod = self.pod();
+        let claimed = tokio::select! {
+            biased;
+            claimed = self.host.claims.provide(&pod) => claimed?,
+            () = self.deleted.notified() => return Err("the pod is deleted".to_owned().into()),
+        };
+        self.known(|known| known.volumes.extend(claimed));
         Ok(())
     }
 
@@ -230,9 +249,8 @@ impl PodRuntime {
     }
 
     async fn attach_network(self: &Arc<Self>) -> Result<Vec<IpAddr>, String> {
-        let on_host = self.pod().spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-        let addresses = if on_host {
-            self.host.config.host_addresses.clone()
+        let addresses = if self.is_on_host() {
+            self.host.addresses.borrow().clone()
         } else {
             let pid = self.known(|known| known.running.shim_pid).ok_or("the pod has no sandbox")?;
             let namespace = PathBuf::from(format!("/proc/{pid}/ns/net"));
@@ -262,6 +280,7 @@ impl PodRuntime {
     }
 
     async fn remove_volumes(self: &Arc<Self>) -> Result<(), String> {
+        self.host.claims.release(&self.name.uid).await?;
         let runtime = Arc::clone(self);
         self.blocking(move || remains::remove_data(&runtime.host, &runtime.name.uid)).await
     }

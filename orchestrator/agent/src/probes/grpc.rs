@@ -4,13 +4,12 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use podium_pod::ProbeOutcome;
 use podium_types::k8s::api::core::v1::GRPCAction;
+use podium_types::protobuf::{Fields, Message, Raw};
 use tokio::net::TcpStream;
 
+use crate::grpc::{self, GrpcError, UNIMPLEMENTED};
 use crate::http::dial_error;
 
 /// An answer has seven bytes; the pod that sends it is not trusted.
@@ -36,52 +35,34 @@ pub(super) async fn check(
 
 async fn ask(address: SocketAddr, service: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(address).await.map_err(|error| dial_error(address, &error))?;
-    let handshake =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await?;
-    // It ends when the sender is dropped.
-    tokio::spawn(connection);
-    let request = hyper::Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(Full::new(question(service)))?;
-    let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?;
-    match body.trailers().unwrap_or(&head.headers).get("grpc-status").map(|code| code.to_str()) {
-        Some(Ok("0")) => {}
-        Some(Ok("12")) => {
+    let mut question = Message::default();
+    question.bytes(1, service.as_bytes());
+    let url = format!("http://{address}/grpc.health.v1.Health/Check");
+    let answer = match grpc::call(stream, &url, question, ANSWER_BYTES_MAX).await {
+        Err(GrpcError::Status { code: UNIMPLEMENTED, .. }) => {
             return Err("this server does not implement the grpc health protocol".into());
         }
-        Some(Ok(code)) => return Err(format!("health rpc failed with status {code:.8}").into()),
-        Some(Err(_)) | None => {
-            return Err(format!("no gRPC answer (HTTP status {})", head.status).into());
+        Err(GrpcError::Status { code, .. }) => {
+            return Err(format!("health rpc failed with status {code}").into());
         }
-    }
-    // Not compressed, a length, and field 1.
-    let status = match *body.to_bytes() {
-        [0, _, _, _, _, 8, 1, ..] => return Ok(()),
-        [0, _, _, _, _, 8, 2, ..] => "NOT_SERVING",
+        answer => answer?,
+    };
+    let status = match Fields::of(&answer).next() {
+        Some(Ok((1, Raw::Number(1)))) => return Ok(()),
+        Some(Ok((1, Raw::Number(2)))) => "NOT_SERVING",
         _ => "UNKNOWN",
     };
     Err(format!("service unhealthy (responded with {status:?})").into())
 }
 
-fn question(service: &str) -> Bytes {
-    let (mut message, mut length) = (vec![1 << 3 | 2], service.len());
-    while length >= 0x80 {
-        message.push(length as u8 | 0x80);
-        length >>= 7;
-    }
-    message.push(length as u8);
-    message.extend(service.bytes());
-    [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat().into()
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use http_body_util::{BodyExt as _, Full};
     use hyper::body::Incoming;
     use hyper::server::conn::http2::Builder;
     use hyper::service::service_fn;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::net::TcpListener;
 
     use super::*;

@@ -10,6 +10,7 @@ use podium_telemetry::containers::Group;
 use podium_types::k8s::api::core::v1::{Pod, PodStatus};
 
 use super::{Gauge, Resident, group};
+use crate::claims::usage::PodVolumeUsage;
 use crate::host::Host;
 use crate::pod::spec;
 
@@ -22,6 +23,8 @@ pub struct Census {
     pub groups: Vec<Group>,
     /// From learning of a pod until it ran, with the pulls of its images and its init containers.
     pub pod_starts: Histogram,
+    /// How full the volumes are that pods have by claims and from drivers.
+    pub volumes: Vec<PodVolumeUsage>,
 }
 
 /// Since when a pod is known that has not run yet.
@@ -51,7 +54,8 @@ impl Gauge {
         let running = self.residents().into_iter().filter(|it| !it.instances.is_empty());
         let groups = running.flat_map(|resident| groups(&resident)).collect();
         let pod_starts = *self.host.pod_starts.lock().unwrap_or_else(PoisonError::into_inner);
-        Census { root: self.host.config.cgroup_root.clone(), groups, pod_starts }
+        let volumes = self.host.claims.usage();
+        Census { root: self.host.config.cgroup_root.clone(), groups, pod_starts, volumes }
     }
 }
 

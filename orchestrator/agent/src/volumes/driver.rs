@@ -14,7 +14,7 @@
 //!
 //! - Each call may be repeated, also after a restart of this program in the middle of it, and must then complete it.
 //! - The calls of one pod come one after the other, those of different pods side by side. They run on a thread that
-//!   may block: for a disk, for a server that does not answer, or for the store, by the runtime's handle.
+//!   may block: for the disk, or for the store, by the runtime's handle. What may hang belongs in [`crate::claims`].
 //! - To take down there is only the record: the pod's object may be gone.
 //! - A driver mounts by [`LocalVolume::mount`] alone, which puts the mount on record first.
 
@@ -87,6 +87,8 @@ pub(crate) struct Published {
     pub(crate) path: PathBuf,
     /// No container may write to it.
     pub(crate) read_only: bool,
+    /// The path is a block device, for `volumeDevices`.
+    pub(crate) block: bool,
     /// The layers of an image, top first, that are mounted in place of the path.
     pub(crate) layers: Vec<String>,
 }

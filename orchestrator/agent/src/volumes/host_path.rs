@@ -24,8 +24,7 @@ impl Driver for HostPathDriver {
     fn prepare(&self, request: &Request<'_>, _: &mut LocalVolume<'_>) -> Result<(), VolumeError> {
         let source = Request::source(request.volume.host_path.as_ref())?;
         let (path, kind) = (Path::new(&source.path), source.type_.as_deref().unwrap_or_default());
-        make(path, kind)?;
-        check(path, kind)
+        provide(path, kind)
     }
 
     fn publish(
@@ -36,6 +35,12 @@ impl Driver for HostPathDriver {
         let source = Request::source(request.volume.host_path.as_ref())?;
         Ok(Published { path: source.path.clone().into(), ..Published::default() })
     }
+}
+
+/// Sees to it that there is something of this `type` at a path.
+pub(crate) fn provide(path: &Path, kind: &str) -> Result<(), VolumeError> {
+    make(path, kind)?;
+    check(path, kind)
 }
 
 /// Makes what is missing, if the type says so or says nothing. Others may be at work in the folder above, so nothing is done to what is

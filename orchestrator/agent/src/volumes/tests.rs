@@ -242,8 +242,8 @@ fn what_is_missing_or_not_supported_is_named() {
         "MountVolume.SetUp failed for volume \"v\" : references non-existent ConfigMap key: conf/k"
     );
     assert_eq!(
-        refused(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}})),
-        "MountVolume.SetUp failed for volume \"v\" : volumes of type persistentVolumeClaim are not supported"
+        refused(json!({"name": "v", "fc": {"lun": 1}})),
+        "MountVolume.SetUp failed for volume \"v\" : volumes of type fc are not supported"
     );
     assert!(
         refused(json!({"name": "v", "hostPath": {"path": "/proc/self/none", "type": "File"}}))

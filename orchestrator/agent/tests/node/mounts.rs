@@ -13,7 +13,7 @@ use super::pods::killable;
 use super::surroundings::Machine;
 
 /// Runs `work` on a thread whose mounts, and those of all threads that it starts, the machine does not see.
-fn in_own_mounts(work: impl FnOnce() + Send) {
+pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root is needed");
@@ -46,7 +46,7 @@ fn mount_in(volume: &Path, disk: &Path) -> [PathBuf; 2] {
     points
 }
 
-fn mounts_below(folder: &Path) -> usize {
+pub(crate) fn mounts_below(folder: &Path) -> usize {
     let table = fs::read_to_string("/proc/thread-self/mountinfo").expect("the table");
     let below =
         |line: &&str| line.split(' ').nth(4).is_some_and(|at| Path::new(at).starts_with(folder));

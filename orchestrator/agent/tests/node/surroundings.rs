@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use podium_agent::{
-    Agent, AgentConfig, AgentEnv, BoxFuture, CertificateError, CertificateSource, CertificateWish,
-    Change, EventSink, FiledRequest, ImageError, ImageStore, NetworkError, ObjectReader,
-    PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress, SignerAnswer, SinkError, StatusSink,
-    TokenError, TokenSource, TokenWish,
+    Agent, AgentConfig, AgentEnv, BoxFuture, BuiltInDrivers, CertificateError, CertificateSource,
+    CertificateWish, Change, EventSink, FiledRequest, ImageError, ImageStore, NetworkError,
+    ObjectReader, PodNetwork, PodRef, PodToken, PulledImage, ServiceAddress, SignerAnswer,
+    SinkError, StatusSink, TokenError, TokenSource, TokenWish,
 };
 use podium_pod::{Occurrence, merge_status};
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
@@ -18,6 +18,7 @@ use podium_types::k8s::api::core::v1::{ConfigMap, ContainerStatus, Pod, PodStatu
 use serde_json::{Value, json};
 
 use super::shims::Shims;
+use super::storage::Storage;
 
 /// What the API and the node's parts know.
 #[derive(Default)]
@@ -38,6 +39,7 @@ pub(crate) struct Known {
     /// What is said to the next request that is looked at, and to no other.
     pub(crate) answer: Option<SignerAnswer>,
     pub(crate) writes: usize,
+    pub(crate) drivers: BuiltInDrivers,
 }
 
 /// One node: its folders, its shims, and what is around it. Agents come and go.
@@ -45,6 +47,7 @@ pub(crate) struct Known {
 pub(crate) struct Machine {
     dir: Arc<tempfile::TempDir>,
     pub(crate) shims: Shims,
+    pub(crate) storage: Storage,
     known: Arc<Mutex<Known>>,
 }
 
@@ -54,7 +57,8 @@ impl Machine {
         let groups = dir.path().join("cgroup");
         std::fs::create_dir(&groups).expect("a folder");
         std::fs::write(groups.join("cgroup.controllers"), "cpu memory pids io\n").expect("a file");
-        Self { dir: Arc::new(dir), shims: Shims::default(), known: Arc::default() }
+        let (shims, storage, known) = Default::default();
+        Self { dir: Arc::new(dir), shims, storage, known }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -75,10 +79,13 @@ impl Machine {
         let mut config = AgentConfig::shipped("n1".to_owned(), vec![host], Vec::new());
         config.run_dir = self.path("run");
         config.state_dir = self.path("state");
+        config.kubelet_dir = self.path("kubelet");
         config.log_dir = self.path("logs");
         config.cgroup_root = self.path("cgroup");
         let around = Arc::new(self.clone());
         let env = AgentEnv {
+            storage: Arc::new(self.storage.clone()),
+            drivers: self.known(|known| known.drivers.clone()),
             objects: around.clone(),
             statuses: around.clone(),
             events: around.clone(),
@@ -168,8 +175,9 @@ impl ObjectReader for Machine {
         Some(Arc::new(serde_json::from_value(json!({"data": data})).expect("a ConfigMap")))
     }
 
-    fn secret(&self, _namespace: &str, _name: &str) -> Option<Arc<Secret>> {
-        None
+    fn secret(&self, _namespace: &str, name: &str) -> Option<Arc<Secret>> {
+        let secret = (name == "key").then(|| json!({"data": {"password": "c2VjcmV0"}}))?;
+        Some(Arc::new(serde_json::from_value(secret).expect("a Secret")))
     }
 
     fn trust_bundles(&self, _prefix: &str) -> Vec<ClusterTrustBundle> {

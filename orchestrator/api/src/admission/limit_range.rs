@@ -1,4 +1,4 @@
-//! The LimitRanges of a namespace: what its pods have that say nothing, and how much they may ask for.
+//! The LimitRanges of a namespace: what its pods have that say nothing, and how much they and its claims may ask for.
 
 use futures::future::BoxFuture;
 use podium_store::View;
@@ -6,7 +6,7 @@ use podium_types::kind::resources;
 use podium_types::kinds::core::pod::RESIZE;
 use podium_types::quantity::Quantity;
 use podium_types::requirements::{Amounts, Bound, amounts};
-use podium_types::{ObjectKey, object};
+use podium_types::{ObjectKey, object, storage};
 use serde_json::{Map, Value};
 
 use super::{Mutating, Review, Validating};
@@ -46,22 +46,31 @@ impl Validating for LimitRanger {
     fn admit<'a>(
         &'a self,
         review: Review<'a>,
-        pod: &'a Value,
+        asking: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let resizes =
-                *review.resource.stored_as() == resources::PODS && review.subresource == RESIZE;
-            if !review.creates(&resources::PODS) && !resizes {
+            let resource = review.resource.stored_as();
+            let is_resized = |old| storage::requested(old) != storage::requested(asking);
+            let check = if *resource == resources::PODS
+                && (review.is_creation() || review.subresource == RESIZE)
+            {
+                check_pod
+            } else if *resource == resources::PERSISTENT_VOLUME_CLAIMS
+                && (review.is_creation() || review.old.is_some_and(is_resized))
+            {
+                check_claim
+            } else {
                 return Ok(());
-            }
+            };
             let limits = limits(review.state, review.namespace);
-            let broken: Vec<String> = limits.iter().flat_map(|limit| check(pod, limit)).collect();
+            let broken: Vec<String> =
+                limits.iter().flat_map(|limit| check(asking, limit)).collect();
             let why = match broken.as_slice() {
                 [] => return Ok(()),
                 [one] => one.clone(),
                 many => format!("[{}]", many.join(", ")),
             };
-            Err(Status::forbidden(&review.resource.names, object::name(pod), &why))
+            Err(Status::forbidden(&review.resource.names, object::name(asking), &why))
         })
     }
 }
@@ -110,7 +119,7 @@ fn fill(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Ve
 }
 
 /// What a pod asks for that one item of a LimitRange does not allow.
-fn check(pod: &Value, limit: &Value) -> Vec<String> {
+fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
     let spec = object::at(pod, &["spec"]);
     let asked: Vec<(Amounts, Amounts)> = match limit["type"].as_str() {
         Some("Pod") => vec![(Bound::Requests.of_pod(spec), Bound::Limits.of_pod(spec))],
@@ -123,6 +132,13 @@ fn check(pod: &Value, limit: &Value) -> Vec<String> {
     };
     let of = limit["type"].as_str().unwrap_or_default();
     asked.iter().flat_map(|(requests, limits)| check_one(of, limit, requests, limits)).collect()
+}
+
+/// The same of a claim, whose request is its limit too.
+fn check_claim(claim: &Value, limit: &Value) -> Vec<String> {
+    const OF: &str = "PersistentVolumeClaim";
+    let asked = amounts(object::at(claim, &["spec", "resources", "requests"]));
+    if limit["type"] == OF { check_one(OF, limit, &asked, &asked) } else { Vec::new() }
 }
 
 fn check_one(of: &str, limit: &Value, requests: &Amounts, limits: &Amounts) -> Vec<String> {

@@ -10,6 +10,8 @@
 //!
 //! The authorizer has let only nodes through that ask for what has their name; parts of voters are not looked at.
 
+mod storage;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -56,10 +58,16 @@ impl Validating for NodeRestriction {
                 check_node(review.old, object)
             } else if *resource == resources::MACHINES {
                 check_machine(node, review, object)
+            } else if *resource == resources::ALLOTMENTS {
+                check_allotment(node, review.old, object)
             } else if *resource == resources::LEASES {
                 check_lease(node, object)
             } else if *resource == resources::SERVICE_ACCOUNTS {
                 check_token(node, review, object)
+            } else if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
+                storage::check_claim(review.old, object)
+            } else if *resource == resources::CSI_NODES {
+                storage::check_drivers(node, review.old, object)
             } else {
                 Ok(())
             };
@@ -117,7 +125,8 @@ fn check_token(node: &str, review: Review<'_>, request: &Value) -> Result<(), St
         _ => return Err("may only request 0 or 1 audiences".into()),
     };
     let audience = |token| object::str_at(token, &["audience"]).unwrap_or_default();
-    match tokens.any(|token| audience(token) == wanted) {
+    let in_volume = tokens.any(|token| audience(token) == wanted);
+    match in_volume || storage::driver_wants_token(&pod, wanted, review.state) {
         true => Ok(()),
         false => {
             Err(format!("requested audience {wanted:?}, which is not found in pod spec volume"))
@@ -139,6 +148,8 @@ fn check_node(old: Option<&Value>, new: &Value) -> Result<(), String> {
     ] {
         unchanged(old, new, &path, what)?;
     }
+    storage::check_attached(old, new)?;
+    storage::check_hostname(old, new)?;
     let (before, after) =
         (object::at(old, &["metadata", "labels"]), object::at(new, &["metadata", "labels"]));
     let names: BTreeSet<&String> =
@@ -159,6 +170,15 @@ fn is_own_label(label: &str) -> bool {
     OWN_LABELS.contains(&label)
         || OWN_LABEL_DOMAINS.iter().any(within)
         || !RESERVED_DOMAINS.iter().any(within)
+}
+
+fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
+    let Some(old) = old.filter(|allotment| is_bound_to(allotment, node)) else {
+        return Err("can only tell of allotments with spec.nodeName set to itself".into());
+    };
+    // An owner that is not there would have it deleted, and its bytes erased.
+    let fixed = ["finalizers", "ownerReferences"];
+    fixed.into_iter().try_for_each(|field| unchanged(old, new, &["metadata", field], field))
 }
 
 fn check_lease(node: &str, lease: &Value) -> Result<(), String> {

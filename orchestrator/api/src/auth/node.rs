@@ -1,14 +1,18 @@
 //! What a node may ask for: Kubernetes' Node authorizer.
 //!
-//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, the TelemetryExport,
+//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, NetworkPolicies, PodRosters, Announcements, BGPPeers, the TelemetryExport,
 //! Nodes and Machines; the pods that are bound to it, and the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease
 //! and the status of its pods, removes its pods, asks for their tokens and certificates, and makes Events and counts them up.
+//!
+//! What it may for the claims of its pods is in [`storage`].
 //!
 //! A certificate outlives the machine that has it, and names are given again: who has proven which machine it is must still be
 //! the one of that name.
 //!
 //! Here it is decided by who asks for what. Whether the pod is the node's, and which fields of its own objects it may change, is
 //! [`crate::admission::NodeRestriction`]'s to say, which sees the object that the write will meet.
+
+pub(crate) mod storage;
 
 use std::fmt::Write as _;
 
@@ -109,6 +113,12 @@ pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Res
             _ => Err(String::new()),
         };
     }
+    if *resource == resources::ALLOTMENTS {
+        return match (asked.subresource, verb) {
+            ("", "get") | ("status", "update" | "patch") => read_bound(node, asked, state),
+            _ => Err(String::new()),
+        };
+    }
     if *resource == resources::POD_CERTIFICATE_REQUESTS {
         return match (asked.subresource, verb) {
             // Whether it is for a pod of the node is in the request.
@@ -118,10 +128,11 @@ pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Res
             _ => Err(String::new()),
         };
     }
-    if References::may_include(resource) {
-        return read_reference(node, reads, asked, state);
-    }
-    Err(String::new())
+    let referred = match References::may_include(resource) {
+        true => read_reference(node, reads, asked, state),
+        false => Err(String::new()),
+    };
+    referred.or_else(|why| storage::allows(node, verb, asked, state).then_some(()).ok_or(why))
 }
 
 /// What pods refer to is read one by one, by name, as long as a pod of the node does.
@@ -150,7 +161,7 @@ fn single(asked: Asked<'_>) -> Option<String> {
     (!asked.namespace.is_empty()).then(|| name.to_owned())
 }
 
-/// A pod that is bound to the node, or a request for its certificate.
+/// A pod that is bound to the node, a request for its certificate, or an Allotment of the node.
 fn read_bound(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(asked.resource.stored_as().clone(), asked.namespace, asked.name);
     is_own(node, &key, state)
@@ -217,6 +228,8 @@ mod tests {
         };
         let mut operations =
             vec![put(&resources::PODS, "p", &pod), put(&resources::PODS, "q", &other)];
+        operations.push(put(&resources::ALLOTMENTS, "own", &pod));
+        operations.push(put(&resources::ALLOTMENTS, "other", &other));
         for (kind, name) in [
             ("Pod", "p"),
             ("Pod", "q"),
@@ -315,6 +328,15 @@ mod tests {
             ("n4", &this, "the machine 'n4' was expelled"),
         ] {
             assert_eq!(is_present(node, Some(uid), &state), Err(why.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_node_tells_of_its_own_allotments_and_orders_none() {
+        assert!(ask("get", "Allotment", "own") && ask("patch", "Allotment", "own/status"));
+        assert!(!ask("get", "Allotment", "other") && !ask("patch", "Allotment", "other/status"));
+        for (verb, path) in [("patch", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
+            assert!(!ask(verb, "Allotment", path), "{verb} {path}");
         }
     }
 

@@ -25,6 +25,8 @@ pub struct Enrolment {
     /// Whether the cluster may let it vote: it was there first, or has proven more than that it belongs to the cluster. Counts when the
     /// machine is new; afterwards it is an administrator's word.
     pub may_vote: bool,
+    /// Whether a cloud's controller-manager completes its Node.
+    pub in_cloud: bool,
 }
 
 /// Why a machine is not enrolled yet.
@@ -51,6 +53,16 @@ pub enum EnrolmentError {
 }
 
 impl Enrolment {
+    /// What a new Node begins with. One in a cloud gets no pods until the cloud has said which of its machines it is.
+    #[must_use]
+    pub fn node_spec(name: &str, in_cloud: bool) -> Value {
+        let key = "node.cloudprovider.kubernetes.io/uninitialized";
+        match in_cloud {
+            true => json!({"taints": [{"key": key, "value": "true", "effect": "NoSchedule"}]}),
+            false => json!({"providerID": format!("podium://{name}")}),
+        }
+    }
+
     /// The machine's pod addresses, if its own replica says that it has them.
     #[must_use]
     pub fn settled(&self, view: &View) -> Option<String> {
@@ -146,7 +158,7 @@ impl Enrolment {
         json!({
             "apiVersion": "v1", "kind": "Node",
             "metadata": {"name": self.name, "labels": labels},
-            "spec": {"providerID": format!("podium://{}", self.name)},
+            "spec": Self::node_spec(&self.name, self.in_cloud),
         })
     }
 
@@ -190,7 +202,13 @@ mod tests {
 
     #[test]
     fn a_stranger_that_has_asked_under_its_name_does_not_cost_a_machine_its_vote() {
-        let enrolment = Enrolment { name: "n4".into(), key: vec![9], voter: false, may_vote: true };
+        let enrolment = Enrolment {
+            name: "n4".into(),
+            key: vec![9],
+            voter: false,
+            may_vote: true,
+            in_cloud: false,
+        };
         let taken = |approved: bool| {
             let mut machine = json!({"spec": {"newcomer": {"approved": approved}}});
             enrolment.take(&mut machine);

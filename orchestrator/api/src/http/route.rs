@@ -104,6 +104,7 @@ impl ResourcePath {
                 Action::MachineLog
                     | Action::MachineReport
                     | Action::MachineAudit
+                    | Action::MachineDrops
                     | Action::MachineImage
                     | Action::MachineContainerImages
                     | Action::MachineConfig

@@ -6,19 +6,20 @@
 //! use, removes the claim. So an address is never given twice, whoever decides at the same time.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use podium_store::{Guard, View};
 use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr;
 use podium_types::validation::{Cause, CauseReason};
 use podium_types::{GroupResource, Resource, object};
 use serde_json::{Value, json};
 
 use super::cluster_ips::{self, Allocator};
 use super::write::Write;
-use super::{Config, Pipeline, node_ports};
+use super::{Config, Pipeline, families, node_ports};
 use crate::bugs::Bug;
 use crate::status::Status;
 
@@ -49,13 +50,16 @@ pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();
         return ranges.filter_map(Value::as_str).map(range_key).collect();
     }
+    if *resource == resources::SERVICE_CIDRS && service_cidr::pod_range(object).is_some() {
+        return BTreeSet::from([families::CLAIM.to_owned()]);
+    }
     if *resource != resources::SERVICES {
         return BTreeSet::new();
     }
     let spec = object::at(object, &["spec"]);
     let addresses = object::list_at(spec, &["clusterIPs"]).iter().filter_map(Value::as_str);
     let one = object::str_at(spec, &["clusterIP"]);
-    let addresses = addresses.chain(one).filter_map(|text| text.parse::<Ipv4Addr>().ok());
+    let addresses = addresses.chain(one).filter_map(|text| text.parse::<IpAddr>().ok());
     let addresses = addresses.map(|address| cluster_ips::claim(&address.to_string()));
     addresses.chain(node_ports::of(spec).map(node_ports::key)).collect()
 }
@@ -78,7 +82,8 @@ pub(super) fn fill(
     } else if *stored_as == resources::SERVICES {
         fill_service(object, config, view, random)
     } else if *stored_as == resources::SERVICE_CIDRS {
-        cluster_ips::check_range(object, config).into_iter().collect()
+        let cause = cluster_ips::check_range(object, config);
+        cause.or_else(|| families::check_range(object, view)).into_iter().collect()
     } else if *stored_as == resources::IP_ADDRESSES {
         return cluster_ips::check_holder(object, view);
     } else {
@@ -91,9 +96,10 @@ pub(super) fn fill(
 }
 
 fn fill_service(service: &mut Value, config: &Config, view: &View, random: u128) -> Vec<Cause> {
-    let owned = owned_by(service, view);
+    let stored = stored(resources::SERVICES, service, view);
+    let owned = of(&resources::SERVICES, &stored);
     let allocator = Allocator::new(config, view, random, &owned);
-    let mut causes = allocator.fill(service);
+    let mut causes = allocator.fill(service, &stored["spec"]);
     let free = |port| allocator.is_unclaimed(&node_ports::key(u64::from(port)));
     if let Some(spec) = service.get_mut("spec") {
         causes.extend(node_ports::fill(spec, random >> 32, free));
@@ -101,11 +107,10 @@ fn fill_service(service: &mut Value, config: &Config, view: &View, random: u128)
     causes
 }
 
-/// Gives a Node the lowest free part of the pod addresses; one that it names must be free, or its own.
+/// Gives a Node the lowest free part of the pod addresses; one that it names must be free, or its own. A second one is the
+/// twin of the first in IPv6.
 fn fill_pods(node: &mut Value, pods: PodRange, view: &View) -> Result<(), Cause> {
-    let key = object::key_of(resources::NODES, node);
-    let record = view.get(&key.storage_key());
-    let stored = record.map(|record| super::served::parse(record)).unwrap_or_default();
+    let stored = stored(resources::NODES, node, view);
     let owned = object::list_at(&stored, &["spec", "podCIDRs"]).to_vec();
     let given = object::list_at(node, &["spec", "podCIDRs"]).to_vec();
     let spec = object::child_mut(object::map_of(node), "spec");
@@ -130,6 +135,9 @@ fn fill_pods(node: &mut Value, pods: PodRange, view: &View) -> Result<(), Cause>
     }
     for range in given.iter().filter(|range| !owned.contains(range)) {
         let text = range.as_str().unwrap_or_default();
+        if given.get(1) == Some(range) && twin(&given[0], view).as_deref() == Some(text) {
+            continue;
+        }
         let part = text.parse::<Cidr>().ok().filter(|part| pods.cidr.holds(*part));
         if part.is_none_or(|part| part.prefix() != pods.node_prefix || part.to_string() != text) {
             let why = format!("must be a /{} of {}", pods.node_prefix, pods.cidr);
@@ -142,11 +150,14 @@ fn fill_pods(node: &mut Value, pods: PodRange, view: &View) -> Result<(), Cause>
     Ok(())
 }
 
-/// The keys that the stored object of that name holds already.
-fn owned_by(object: &Value, view: &View) -> BTreeSet<String> {
-    let key = object::key_of(resources::SERVICES, object);
-    let record = view.get(&key.storage_key());
-    record.map(|record| of(&resources::SERVICES, &super::served::parse(record))).unwrap_or_default()
+fn twin(part: &Value, view: &View) -> Option<String> {
+    Some(families::ipv6_pods(view)?.twin(part.as_str()?.parse().ok()?)?.to_string())
+}
+
+/// The stored object of that name; null if there is none.
+fn stored(resource: GroupResource, object: &Value, view: &View) -> Value {
+    let record = view.get(&object::key_of(resource, object).storage_key());
+    record.map(|record| super::served::parse(record)).unwrap_or_default()
 }
 
 /// A rule that a value breaks.

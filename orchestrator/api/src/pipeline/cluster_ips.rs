@@ -13,7 +13,7 @@
 //! deleted, and nobody left with an address of it, knows that nobody comes.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use podium_store::{Guard, Record, View};
@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use super::allocation::invalid;
 use super::served::parse;
 use super::write::Write;
-use super::{Config, Pipeline};
+use super::{Config, Pipeline, families};
 use crate::bugs::Bug;
 use crate::seams;
 use crate::status::Status;
@@ -84,7 +84,7 @@ fn ranges(config: &Config, view: &View) -> Vec<Range> {
     ranges
 }
 
-/// Gives one Service its address.
+/// Gives one Service an address of each of its families.
 pub(super) struct Allocator<'a> {
     config: &'a Config,
     view: &'a View,
@@ -105,53 +105,54 @@ impl<'a> Allocator<'a> {
         Self { config, view, random, owned, ranges }
     }
 
-    pub(super) fn fill(&self, service: &mut Value) -> Vec<Cause> {
-        let mut causes = Vec::new();
-        let kind = object::str_at(service, &["spec", "type"]).unwrap_or("ClusterIP").to_owned();
-        let spec = object::child_mut(object::map_of(service), "spec");
-        if kind == "ExternalName" {
-            return causes;
-        }
-        let given = spec.get("clusterIP").and_then(Value::as_str).unwrap_or_default().to_owned();
-        let address = match given.as_str() {
-            "" => match self.free_address() {
-                Some(address) => Some(address.to_string()),
-                None => {
-                    causes.push(invalid(
-                        "spec.clusterIPs",
-                        &Value::Null,
-                        "failed to allocate a serviceIP: range is full",
-                    ));
-                    None
-                }
-            },
-            "None" => Some(given),
-            _ => {
-                causes.extend(self.check_address(&given));
-                Some(given)
-            }
+    /// `old`: the spec that is stored, or null.
+    pub(super) fn fill(&self, service: &mut Value, old: &Value) -> Vec<Cause> {
+        let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else {
+            return Vec::new();
         };
-        if let Some(address) = address {
-            spec.insert("clusterIPs".to_owned(), json!([address]));
-            spec.insert("clusterIP".to_owned(), json!(address));
+        if spec["type"] == "ExternalName" {
+            object::map_of(spec).retain(|field, _| !field.starts_with("ipFamil"));
+            return Vec::new();
         }
-        spec.entry("ipFamilies").or_insert_with(|| json!(["IPv4"]));
-        spec.entry("ipFamilyPolicy").or_insert_with(|| json!("SingleStack"));
+        if let Err(cause) = families::settle(spec, old, self.view.get(families::CLAIM).is_some()) {
+            return vec![cause];
+        }
+        if spec["clusterIP"] == "None" {
+            return Vec::new();
+        }
+        let mut addresses = object::list_at(spec, &["clusterIPs"]).to_vec();
+        let given = addresses.iter().filter_map(Value::as_str);
+        let mut causes: Vec<Cause> = given.filter_map(|it| self.check_address(it)).collect();
+        for family in object::list_at(spec, &["ipFamilies"]).iter().skip(addresses.len()) {
+            let Some(address) = self.free_address(family == families::IPV6) else {
+                let why = "failed to allocate a serviceIP: range is full";
+                causes.push(invalid("spec.clusterIPs", &Value::Null, why));
+                return causes;
+            };
+            addresses.push(json!(address));
+        }
+        spec["clusterIP"] = addresses.first().cloned().unwrap_or_default();
+        spec["clusterIPs"] = addresses.into();
         causes
     }
 
-    fn free_address(&self) -> Option<Ipv4Addr> {
+    fn ranges_of(&self, ipv6: bool) -> Vec<Cidr> {
+        self.ranges.iter().copied().filter(|range| range.is_ipv6() == ipv6).collect()
+    }
+
+    fn free_address(&self, ipv6: bool) -> Option<IpAddr> {
+        let ranges = self.ranges_of(ipv6);
         if self.config.bugs.has(Bug::AddressReused) {
-            return self.ranges.first().map(|range| range.at(static_count(*range) + 1));
+            return ranges.first().map(|range| range.at(static_count(*range) + 1));
         }
         let dynamic = |range: Cidr| u128::from(range.last_offset() - static_count(range));
-        let size: u128 = self.ranges.iter().map(|range| dynamic(*range)).sum();
+        let size: u128 = ranges.iter().map(|range| dynamic(*range)).sum();
         if size == 0 {
             return None;
         }
         let nth = |number: u128| {
             let mut number = number % size;
-            self.ranges.iter().find_map(|range| {
+            ranges.iter().find_map(|range| {
                 if let Some(beyond) = number.checked_sub(dynamic(*range)) {
                     number = beyond;
                     return None;
@@ -164,16 +165,15 @@ impl<'a> Allocator<'a> {
         });
         let all = (0..size).map(|step| self.random % size + step);
         // The named ones come last: they are better left to those who ask for them.
-        let named = self
-            .ranges
+        let named = ranges
             .iter()
             .flat_map(|range| (1..=static_count(*range)).map(|offset| range.at(offset)));
         let mut candidates = guesses.take(GUESSES).chain(all).filter_map(nth).chain(named);
         candidates.find(|address| self.is_free(*address))
     }
 
-    fn is_free(&self, address: Ipv4Addr) -> bool {
-        !self.config.reserved.contains(&address)
+    fn is_free(&self, address: IpAddr) -> bool {
+        !self.config.reserved.iter().any(|reserved| *reserved == address)
             && self.view.get(&claim(&address.to_string())).is_none()
     }
 
@@ -183,12 +183,13 @@ impl<'a> Allocator<'a> {
     }
 
     fn check_address(&self, given: &str) -> Option<Cause> {
-        let address: Ipv4Addr = given.parse().ok()?;
+        let address: IpAddr = given.parse().ok()?;
         if self.owned.contains(&claim(given)) {
             return None;
         }
         let why = if !self.ranges.iter().any(|range| range.gives(address)) {
-            let ranges: Vec<String> = self.ranges.iter().map(Cidr::to_string).collect();
+            let ranges: Vec<String> =
+                self.ranges_of(address.is_ipv6()).iter().map(Cidr::to_string).collect();
             format!(
                 "failed to allocate IP {given}: the provided IP ({given}) is not in the valid range. The range of valid IPs is {}",
                 ranges.join(", ")
@@ -205,7 +206,8 @@ impl<'a> Allocator<'a> {
 impl Pipeline {
     /// Adds to a transaction the IPAddress of an address that a Service takes, and that its range stays.
     pub(super) fn announce(&self, address: &str, service: &Value, view: &View, write: &mut Write) {
-        let gives = |range: Cidr| address.parse().is_ok_and(|address| range.gives(address));
+        let gives =
+            |range: Cidr| address.parse::<IpAddr>().is_ok_and(|address| range.gives(address));
         let ranges = ranges(&self.config, view);
         if let Some((_, Some(record))) = ranges.into_iter().find(|(range, _)| gives(*range)) {
             write.rest_on(&record);
@@ -222,7 +224,7 @@ impl Pipeline {
 /// Services and pods cannot have the same addresses.
 pub(super) fn check_range(object: &Value, config: &Config) -> Option<Cause> {
     let pods = config.pods?.cidr;
-    let range = service_cidr::ranges(object).find(|it| it.holds(pods) || pods.holds(*it))?;
+    let range = service_cidr::ranges(object).find(|it| it.overlaps(pods))?;
     let why = format!("overlaps the pods' addresses {pods}");
     Some(invalid("spec.cidrs", &json!([range.to_string()]), &why))
 }

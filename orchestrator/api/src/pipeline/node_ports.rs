@@ -1,10 +1,11 @@
 //! The ports that Services have on every node, from 30000 to 32767.
 //!
 //! A number belongs to one Service, whatever the protocol. Two ports of a Service with the same number and different
-//! protocols share it, as DNS wants it.
+//! protocols share it, as DNS wants it. The port on which nodes answer a balancer's health checks is one of them, and shared with none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use podium_types::kinds::core::service::needs_health_port;
 use podium_types::object;
 use podium_types::validation::Cause;
 use serde_json::{Value, json};
@@ -15,6 +16,9 @@ const FIRST: u16 = 30_000;
 const LAST: u16 = 32_767;
 /// Those in front are given by themselves only when the others are gone: they are better left to those who ask for them.
 const FIRST_DYNAMIC: u16 = 30_086;
+
+const HEALTH_PORT: &str = "healthCheckNodePort";
+const FULL: &str = "failed to allocate a nodePort: range is full";
 
 const PORTS: &str = "/claims/node-port/";
 
@@ -30,7 +34,8 @@ fn may_have(spec: &Value) -> bool {
 /// The numbers that a Service has.
 pub(super) fn of(spec: &Value) -> impl Iterator<Item = u64> {
     let ports = if may_have(spec) { object::list_at(spec, &["ports"]) } else { &[] };
-    ports.iter().map(number).filter(|number| *number > 0)
+    let health = spec[HEALTH_PORT].as_u64().filter(|_| needs_health_port(spec));
+    ports.iter().map(number).chain(health).filter(|number| *number > 0)
 }
 
 fn number(port: &Value) -> u64 {
@@ -40,6 +45,34 @@ fn number(port: &Value) -> u64 {
 /// Gives every port of a Service that wants one a number on the nodes, and checks those that it names. `is_free` says whether
 /// nobody else has a number.
 pub(super) fn fill(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool) -> Vec<Cause> {
+    let mut causes = fill_ports(spec, random, &is_free);
+    if needs_health_port(spec) {
+        causes.extend(fill_health_port(spec, random, &is_free));
+    }
+    causes
+}
+
+fn fill_health_port(
+    spec: &mut Value,
+    random: u128,
+    is_free: impl Fn(u16) -> bool,
+) -> Option<Cause> {
+    let field = format!("spec.{HEALTH_PORT}");
+    let taken: BTreeSet<u64> = object::list_at(spec, &["ports"]).iter().map(number).collect();
+    let is_free = |port: u16| !taken.contains(&u64::from(port)) && is_free(port);
+    let given = &spec[HEALTH_PORT];
+    if !given.is_null() && given != 0 {
+        let why = refusal(given.as_u64().unwrap_or_default(), is_free)?;
+        return Some(invalid(&field, given, &why));
+    }
+    let Some(number) = numbers(random).find(|port| is_free(*port)) else {
+        return Some(invalid(&field, &Value::Null, FULL));
+    };
+    object::map_of(spec).insert(HEALTH_PORT.to_owned(), json!(number));
+    None
+}
+
+fn fill_ports(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool) -> Vec<Cause> {
     let mut causes = Vec::new();
     if !may_have(spec) {
         return causes;
@@ -64,8 +97,7 @@ pub(super) fn fill(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool
         let shared = by_port.get(&own_port(port)).copied();
         let free = |number: &u16| !taken.contains(&u64::from(*number)) && is_free(*number);
         let Some(number) = shared.or_else(|| numbers(random).find(free).map(u64::from)) else {
-            let why = "failed to allocate a nodePort: range is full";
-            causes.push(invalid(&field, &Value::Null, why));
+            causes.push(invalid(&field, &Value::Null, FULL));
             break;
         };
         taken.insert(number);
@@ -143,6 +175,21 @@ mod tests {
         assert_eq!(of(&spec).collect::<Vec<_>>(), [30_000]);
         let mut spec = service("NodePort", json!([{"port": 80}]));
         assert!(fill(&mut spec, 5, |_| false)[0].message.contains("range is full"));
+    }
+
+    #[test]
+    fn a_balancer_that_keeps_traffic_local_gets_a_health_port_of_its_own() {
+        let mut spec = service("LoadBalancer", json!([{"port": 80}]));
+        spec["externalTrafficPolicy"] = json!("Local");
+        for _ in 0..2 {
+            assert!(fill(&mut spec, 0, |_| true).is_empty());
+            assert_eq!(of(&spec).collect::<Vec<_>>(), [30_086, 30_087]);
+        }
+        for refused in [30_086, 30_500, 80, -1] {
+            spec[HEALTH_PORT] = json!(refused);
+            let causes = fill(&mut spec, 0, |port| port != 30_500);
+            assert_eq!(causes[0].field, "spec.healthCheckNodePort");
+        }
     }
 
     #[test]

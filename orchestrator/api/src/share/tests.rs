@@ -71,7 +71,7 @@ impl Cluster {
 }
 
 fn key(resource: GroupResource, name: &str) -> Arc<str> {
-    let namespaced = resource != resources::NODES;
+    let namespaced = ![resources::NODES, resources::PERSISTENT_VOLUMES].contains(&resource);
     ObjectKey::new(resource, if namespaced { "default" } else { "" }, name).storage_key().into()
 }
 
@@ -172,4 +172,80 @@ fn random_histories_leave_the_node_with_exactly_its_share() {
             }
         }
     }
+}
+
+#[test]
+fn a_claim_brings_its_volume_while_both_name_each_other() {
+    let mut cluster = Cluster::new();
+    let (claims, volumes) = (resources::PERSISTENT_VOLUME_CLAIMS, resources::PERSISTENT_VOLUMES);
+    let volume = |uid: &str| {
+        let secret = |name| json!({"namespace": "default", "name": name});
+        json!({"metadata": {"name": "disk"}, "spec": {
+            "claimRef": {"namespace": "default", "name": "data", "uid": uid},
+            "csi": {"nodeStageSecretRef": secret("stage"), "controllerExpandSecretRef": secret("grow")}}})
+    };
+    let held = |cluster: &mut Cluster| {
+        cluster.send();
+        cluster.check();
+        [&claims, &volumes, &resources::SECRETS].map(|it| cluster.held(it)).concat()
+    };
+    let claiming = json!({"metadata": {"namespace": "default"},
+        "spec": {"nodeName": "n1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}});
+    cluster.put(resources::SECRETS, "stage", &json!({}));
+    cluster.put(resources::SECRETS, "grow", &json!({}));
+    cluster.put(resources::PODS, "a", &claiming);
+    cluster.put(volumes.clone(), "disk", &volume("of another"));
+    let claim = json!({"metadata": {"uid": "1"}, "spec": {"volumeName": "disk"}});
+    cluster.put(claims.clone(), "data", &claim);
+    assert_eq!(held(&mut cluster), ["data"]);
+    cluster.put(volumes.clone(), "disk", &volume("1"));
+    assert_eq!(held(&mut cluster), ["data", "disk", "stage"]);
+    cluster.put(resources::PODS, "b", &pod("n1", "stage"));
+    cluster.delete(resources::PODS, "b");
+    assert_eq!(held(&mut cluster), ["data", "disk", "stage"]);
+    cluster.delete(resources::PODS, "a");
+    assert!(held(&mut cluster).is_empty());
+}
+
+#[test]
+fn a_node_has_its_own_allotments_and_no_others() {
+    let mut cluster = Cluster::new();
+    let on = |node: &str| json!({"spec": {"nodeName": node}});
+    for (name, node) in [("own", "n1"), ("other", "n2"), ("moved", "n1"), ("moved", "n2")] {
+        cluster.put(resources::ALLOTMENTS, name, &on(node));
+    }
+    cluster.send();
+    assert_eq!(cluster.held(&resources::ALLOTMENTS), ["own"]);
+    cluster.check();
+}
+
+#[test]
+fn a_node_has_the_certificates_that_it_serves_and_no_other_secret() {
+    let mut cluster = Cluster::new();
+    let ingress = |class: &str, secrets: &[&str]| {
+        let tls: Value = secrets.iter().map(|name| json!({"secretName": name})).collect();
+        json!({"metadata": {"namespace": "default"}, "spec": {"ingressClassName": class, "tls": tls}})
+    };
+    let class =
+        json!({"metadata": {"name": "podium"}, "spec": {"controller": "podium.dev/gateway"}});
+    cluster.put(resources::INGRESSES, "ours", &ingress("podium", &["served", "password"]));
+    cluster.put(resources::INGRESSES, "theirs", &ingress("nginx", &["theirs"]));
+    cluster.put(resources::INGRESS_CLASSES, "podium", &class);
+    cluster.send();
+    cluster.put(resources::SECRETS, "password", &json!({"type": "Opaque"}));
+    for name in ["served", "theirs", "unused"] {
+        cluster.put(resources::SECRETS, name, &json!({"type": "kubernetes.io/tls"}));
+    }
+    cluster.send();
+    assert_eq!(cluster.held(&resources::SECRETS), ["served"]);
+    cluster.put(resources::SECRETS, "served", &json!({"type": "kubernetes.io/tls", "data": {}}));
+    cluster.send();
+    cluster.check();
+    cluster.put(resources::INGRESSES, "ours", &ingress("podium", &["unused"]));
+    cluster.send();
+    assert_eq!(cluster.held(&resources::SECRETS), ["unused"]);
+    cluster.delete(resources::INGRESS_CLASSES, "podium");
+    cluster.send();
+    assert!(cluster.held(&resources::SECRETS).is_empty());
+    cluster.check();
 }

@@ -141,7 +141,7 @@ fn ranges_are_checked() {
             ("10.244.7.0/24", "overlaps the pods' addresses 10.244.0.0/16"),
             ("203.0.113.7/24", "must be in canonical form (\"203.0.113.0/24\")"),
             ("203.0.113.0/31", "of at least 4 addresses"),
-            ("2001:db8::/64", "not supported by Podium yet"),
+            ("2001:db8::/64", "says which addresses pods get, (e.g. fd00:10:244::/64)"),
         ] {
             let message = refused(cidr).await;
             assert!(message.ends_with(why), "{message}");
@@ -174,5 +174,129 @@ fn addresses_of_an_earlier_version_stay_given() {
         world.merge(&service_key("a"), "", labels).await.expect("changed");
         world.delete(&service_key("a"), &DeleteOptions::default()).await.expect("deleted");
         world.create(resources::SERVICES, at("b", "10.96.0.77")).await.expect("free now");
+    });
+}
+
+fn ipv6(name: &str, services: &str, pods: &str) -> Value {
+    let mut range = range(name, services);
+    range["metadata"]["annotations"] = json!({"podium.dev/pod-cidr": pods});
+    range
+}
+
+async fn add_ipv6(world: &World) {
+    let range = ipv6("ipv6", "fd00:96::/112", "fd00:244::/64");
+    world.create(resources::SERVICE_CIDRS, range).await.expect("made");
+}
+
+fn with(name: &str, spec: &Value) -> Value {
+    let mut service = service(name);
+    for (field, value) in spec.as_object().expect("a spec") {
+        service["spec"][field] = value.clone();
+    }
+    service
+}
+
+/// `4`, `6`, `46` or `64`; the addresses have to say the same.
+fn families(service: &Value) -> String {
+    let of = |field, is_ipv6: fn(&str) -> bool| -> String {
+        let all = object::list_at(service, &["spec", field]).iter().filter_map(Value::as_str);
+        all.map(|it| if is_ipv6(it) { '6' } else { '4' }).collect()
+    };
+    let families = of("ipFamilies", |it| it == "IPv6");
+    assert_eq!(of("clusterIPs", |it| it.contains(':')), families, "{service}");
+    assert_eq!(service["spec"]["clusterIP"], service["spec"]["clusterIPs"][0]);
+    families
+}
+
+#[test]
+fn a_cluster_gets_ipv6_once_and_for_good() {
+    block_on(async {
+        let world = World::new().await;
+        let refused = async |range| told_of(world.create(resources::SERVICE_CIDRS, range).await).2;
+        for (pods, why) in [
+            ("fd00:96::/64", "overlaps the pods' addresses fd00:96::/64"),
+            ("fd00:244::/112", "at most 96 bits, (e.g. fd00:10:244::/64)"),
+            ("fe80::/64", "must be of global or unique local addresses"),
+        ] {
+            let message = refused(ipv6("r", "fd00:96::/112", pods)).await;
+            assert!(message.ends_with(why), "{message}");
+        }
+        add_ipv6(&world).await;
+        let second = refused(ipv6("r", "fd00:97::/112", "fd00:245::/64")).await;
+        assert!(second.ends_with("from fd00:244::/64 already"), "{second}");
+        world.create(resources::SERVICE_CIDRS, range("r", "fd00:97::/112")).await.expect("more");
+        let bare = json!({"metadata": {"annotations": null}});
+        assert_eq!(told_of(world.merge(&range_key("ipv6"), "", bare).await).0, 422);
+        let none = DeleteOptions::default();
+        assert_eq!(told_of(world.delete(&range_key("ipv6"), &none).await).0, 403);
+    });
+}
+
+#[test]
+fn services_get_the_families_that_they_ask_for_and_the_cluster_has() {
+    block_on(async {
+        let world = World::new().await;
+        let make = async |name: &str, spec: &Value| {
+            world.create(resources::SERVICES, with(name, spec)).await.map(|made| made.object)
+        };
+        let prefer = json!({"ipFamilyPolicy": "PreferDualStack"});
+        let require = json!({"ipFamilyPolicy": "RequireDualStack"});
+        let only = json!({"ipFamilies": ["IPv6"]});
+        assert_eq!(families(&make("early", &prefer).await.expect("made")), "4");
+        assert!(told_of(make("a", &require).await).2.ends_with("for dual-stack services"));
+        assert!(told_of(make("a", &only).await).2.ends_with("not configured on this cluster"));
+
+        add_ipv6(&world).await;
+        let turned = json!({"ipFamilyPolicy": "RequireDualStack", "clusterIP": "fd00:96::7"});
+        for (name, spec, expected) in [
+            ("a", &json!({}), "4"),
+            ("b", &prefer, "46"),
+            ("c", &require, "46"),
+            ("d", &only, "6"),
+            ("e", &turned, "64"),
+        ] {
+            assert_eq!(families(&make(name, spec).await.expect(name)), expected, "{name}");
+        }
+        let told = world.get(&address_key("fd00:96::7")).await.expect("its IPAddress");
+        assert_eq!(told["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], "IPv6");
+        for (spec, why) in [
+            (turned, "already allocated"),
+            (json!({"clusterIP": "fd00:96:0::8"}), "canonical form (\"fd00:96::8\")"),
+            (json!({"ipFamilies": ["IPv4", "IPv6"]}), "multiple IP families are specified"),
+            (json!({"ipFamilies": ["IPv6"], "clusterIP": "10.96.0.77"}), "by `ipFamilies[0]`"),
+        ] {
+            let message = told_of(make("f", &spec).await).2;
+            assert!(message.ends_with(why), "{message}");
+        }
+        let labels = json!({"metadata": {"labels": {"a": "b"}}});
+        let early = world.merge(&service_key("early"), "", labels).await.expect("patched");
+        assert_eq!(families(&early.object), "4", "what it has got stays");
+    });
+}
+
+#[test]
+fn the_second_family_of_a_service_comes_and_goes_by_its_policy_and_the_first_stays() {
+    block_on(async {
+        let world = World::new().await;
+        add_ipv6(&world).await;
+        world.create(resources::SERVICES, at("a", "10.96.0.77")).await.expect("made");
+        let change = async |spec: Value| {
+            world.merge(&service_key("a"), "", json!({"spec": spec})).await.map(|it| it.object)
+        };
+        let both = change(json!({"ipFamilyPolicy": "PreferDualStack"})).await.expect("both");
+        assert_eq!(families(&both), "46");
+        let second = address_key(both["spec"]["clusterIPs"][1].as_str().expect("an address"));
+        let unsaid = json!({"ipFamilyPolicy": null, "ipFamilies": null, "clusterIPs": null});
+        assert_eq!(change(unsaid).await.expect("as it was")["spec"], both["spec"]);
+        for spec in [
+            json!({"clusterIPs": ["10.96.0.77"]}),
+            json!({"clusterIPs": ["10.96.0.77", "fd00:96::7"]}),
+            json!({"ipFamilies": ["IPv6", "IPv4"]}),
+        ] {
+            assert_eq!(told_of(change(spec.clone()).await).0, 422, "{spec}");
+        }
+        let one = change(json!({"ipFamilyPolicy": "SingleStack"})).await.expect("one");
+        assert_eq!(one["spec"]["clusterIPs"], json!(["10.96.0.77"]));
+        assert_eq!(told_of(world.get(&second).await).0, 404);
     });
 }

@@ -57,6 +57,40 @@ async fn a_role_counts_where_it_is_bound_and_for_as_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_external_address_takes_a_right_that_no_namespace_gives() {
+    const SERVICES: &str = "/api/v1/namespaces/default/services";
+    let server = server().await;
+    server
+        .create(
+            &format!("{RBAC}/namespaces/default/rolebindings"),
+            &binding("cluster-admin", "ada"),
+        )
+        .await;
+    let write = async |way: (&str, &str), address: &str, port: u16| {
+        let service = json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": port}], "externalIPs": [address]}});
+        ask(&server, server.pki.identity("ada", &[]), way, &[], &service).await.0
+    };
+    assert_eq!(write(("POST", SERVICES), "192.0.2.80", 80).await, 403);
+    let rule = json!({"apiGroups": ["podium.dev"], "resources": ["externalips"], "verbs": ["use"], "resourceNames": ["192.0.2.80"]});
+    server
+        .create(
+            &format!("{RBAC}/clusterroles"),
+            &json!({"metadata": {"name": "address"}, "rules": [rule]}),
+        )
+        .await;
+    server.create(&format!("{RBAC}/clusterrolebindings"), &binding("address", "ada")).await;
+    assert_eq!(write(("POST", SERVICES), "192.0.2.80", 80).await, 201);
+    let web = format!("{SERVICES}/web");
+    assert_eq!(write(("PUT", &web), "192.0.2.81", 80).await, 403);
+    assert_eq!(
+        server.call("DELETE", &format!("{RBAC}/clusterrolebindings/ada"), &[], "").await.0,
+        200
+    );
+    assert_eq!(write(("PUT", &web), "192.0.2.80", 81).await, 200, "what it has, it keeps");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_gives_away_what_they_do_not_have() {
     let server = server().await;
     let bindings = format!("{RBAC}/namespaces/default/rolebindings");

@@ -6,7 +6,7 @@ const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const CHOSEN: &str = "labelSelector=life%3Dtold";
 
 /// The least that the API takes of a kind, beside its metadata; a new kind brings its own.
-fn example(resource: &str) -> Value {
+pub(super) fn example(resource: &str) -> Value {
     let pod = json!({"containers": [{"name": "c", "image": "i"}]});
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod});
     let workload = json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
@@ -57,6 +57,15 @@ fn example(resource: &str) -> Value {
             "regarding": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "Started", "action": "Starting",
             "eventTime": "2026-11-21T10:00:00.000000Z", "type": "Normal", "reportingController": "a.b/c", "reportingInstance": "i",
         }),
+        "pods" => json!({"spec": pod}),
+        "podtemplates" => json!({"template": template}),
+        other => further_example(other),
+    }
+}
+
+/// The same of further kinds.
+fn further_example(resource: &str) -> Value {
+    match resource {
         "flowschemas" => json!({"spec": {"priorityLevelConfiguration": {"name": "system"}}}),
         "prioritylevelconfigurations" => {
             json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}})
@@ -65,6 +74,10 @@ fn example(resource: &str) -> Value {
         "identityproviders" => json!({"spec": {
             "issuer": {"url": "https://example.com", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub", "prefix": ""}},
         }}),
+        "ingressclasses" => json!({"spec": {"controller": "example.com/proxy"}}),
+        "ingresses" => {
+            json!({"spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}})
+        }
         "ipaddresses" => json!({"spec": {"parentRef": {"resource": "gateways", "name": "g"}}}),
         "limitranges" => json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}}),
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => json!({}),
@@ -80,9 +93,23 @@ fn example(resource: &str) -> Value {
         "validatingadmissionpolicybindings" => {
             json!({"spec": {"policyName": "none", "validationActions": ["Deny"]}})
         }
+        "csidrivers" => json!({"spec": {}}),
+        "csinodes" => json!({"spec": {"drivers": [{"name": "disk.example", "nodeID": "1"}]}}),
+        "csistoragecapacities" => json!({"storageClassName": "fast", "capacity": "1Gi"}),
+        "persistentvolumeclaims" => {
+            json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
+        }
+        "persistentvolumes" => json!({"spec": {
+            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": {"driver": "disk.example", "volumeHandle": "h"},
+        }}),
+        "storageclasses" => json!({"provisioner": "disk.example"}),
+        "volumeattachments" => {
+            json!({"spec": {"attacher": "disk.example", "nodeName": "n1", "source": {"persistentVolumeName": "v"}}})
+        }
+        "volumeattributesclasses" => {
+            json!({"driverName": "disk.example", "parameters": {"iops": "9"}})
+        }
         "poddisruptionbudgets" => json!({"spec": {"minAvailable": 1}}),
-        "pods" => json!({"spec": pod}),
-        "podtemplates" => json!({"template": template}),
         "priorityclasses" => json!({"value": 7}),
         "resourcequotas" => json!({"spec": {"hard": {"pods": "5"}}}),
         "deviceclasses" => json!({"spec": {"selectors": [{"cel": {"expression": "true"}}]}}),
@@ -99,6 +126,14 @@ fn example(resource: &str) -> Value {
         "runtimeclasses" => json!({"handler": "runc"}),
         "servicecidrs" => json!({"spec": {"cidrs": ["203.0.113.0/24"]}}),
         "services" => json!({"spec": {"ports": [{"port": 80}]}}),
+        "addresspools" => json!({"spec": {"addresses": ["192.0.2.0/24"]}}),
+        "announcements" => json!({"spec": {"pool": "lan", "nodes": ["n1"]}}),
+        "bgppeers" => {
+            json!({"spec": {"address": "192.0.2.1", "peerASN": 64512, "localASN": 64513}})
+        }
+        "allotments" => json!({"spec": {"nodeName": "n1", "bytes": 1}}),
+        "networkpolicies" => json!({"spec": {"ingress": [{"ports": [{"port": 80}]}]}}),
+        "podrosters" => json!({"identities": [{"namespace": "default"}]}),
         "stubdomains" => json!({"spec": {"nameservers": ["192.0.2.1"]}}),
         other => panic!("{other} has no example"),
     }
@@ -146,7 +181,8 @@ fn names(resource: &str) -> Vec<&'static str> {
         "apiservices" => vec!["v1.example.com"],
         "auditlogs" | "clusterupgrades" | "telemetryexports" => vec!["cluster"],
         "customresourcedefinitions" => vec!["lives.example.org"],
-        "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
+        "addresspools" => vec!["life-a"],
+        "announcements" | "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],
         _ => vec!["life-a", "life-b"],
     }
 }

@@ -175,6 +175,8 @@ async fn machine_takes_orders_from_who_may_give_them() {
         ("POST", "n1/reset", 400, "what is missing"),
         ("POST", "n1/reset?what=all&dryRun=All", 400, "dry run"),
         ("GET", "n1/reset", 405, ""),
+        ("GET", "n1/drops", 200, "show drops"),
+        ("POST", "n1/drops", 405, ""),
         ("GET", "n1/containerimages", 200, "show images"),
         ("DELETE", "n1/containerimages?name=shop/web:1", 200, "unload shop/web:1"),
         ("DELETE", "n1/containerimages", 400, "name is missing"),

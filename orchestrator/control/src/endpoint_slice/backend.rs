@@ -4,8 +4,9 @@
 //! endpoints are made for slices only that have to be written.
 
 use podium_types::k8s::api::core::v1::{ObjectReference, Service};
-use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions};
+use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints};
 
+use super::hints::Nearness;
 use crate::pod::Pod;
 
 /// See the module.
@@ -17,6 +18,7 @@ pub(super) struct Backend<'a> {
     ready: bool,
     hostname: Option<&'a str>,
     zone: Option<&'a str>,
+    nearness: Option<Nearness>,
 }
 
 impl<'a> Backend<'a> {
@@ -36,6 +38,7 @@ impl<'a> Backend<'a> {
             ready: publish == Some(true) || (pod.ready() && !pod.terminating()),
             hostname: network.hostname.as_deref().filter(|_| is_named),
             zone,
+            nearness: Nearness::of(service),
         }
     }
 
@@ -56,12 +59,17 @@ impl<'a> Backend<'a> {
         Some(&*self.pod.node).filter(|node| !node.is_empty())
     }
 
+    fn hints(&self) -> Option<EndpointHints> {
+        self.nearness?.hints(self.node(), self.zone)
+    }
+
     /// Its endpoint.
     pub(super) fn endpoint(&self) -> Endpoint {
         let pod = self.pod;
         Endpoint {
             addresses: vec![self.address.to_owned()],
             conditions: Some(self.conditions()),
+            hints: self.hints(),
             hostname: self.hostname.map(str::to_owned),
             node_name: self.node().map(str::to_owned),
             target_ref: Some(ObjectReference {
@@ -82,7 +90,7 @@ impl<'a> Backend<'a> {
             addresses,
             conditions,
             deprecated_topology: None,
-            hints: None,
+            hints,
             hostname,
             node_name,
             target_ref: Some(target),
@@ -95,6 +103,7 @@ impl<'a> Backend<'a> {
         addresses.len() == 1
             && addresses[0] == self.address
             && *conditions == Some(self.conditions())
+            && *hints == self.hints()
             && hostname.as_deref() == self.hostname
             && node_name.as_deref() == self.node()
             && zone.as_deref() == self.zone
@@ -111,7 +120,7 @@ mod tests {
     use podium_types::k8s::api::core::v1::Service;
     use podium_types::kind::resources;
 
-    use super::Backend;
+    use super::{Backend, Nearness};
     use crate::pod::Pod;
     use crate::world::Shared;
 
@@ -130,6 +139,7 @@ mod tests {
             Backend { ready: true, ..backend },
             Backend { hostname: Some("web-0"), ..backend },
             Backend { zone: Some("east"), ..backend },
+            Backend { nearness: Some(Nearness::Node), ..backend },
         ];
         for other in others {
             assert!(!other.is_told_by(&endpoint), "{other:?}");

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use podium_pod::resources::{Needs, Resources, Role, host_port, reserved};
-use podium_types::ObjectKey;
 use podium_types::canonical::pick;
 use podium_types::k8s::api::core::v1::ContainerPort;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
 use podium_types::kinds::core::pod::{INFEASIBLE, RESIZE_PENDING};
+use podium_types::{ObjectKey, storage};
 use serde::Deserialize;
 use serde::de::{Error as _, IgnoredAny};
 
-use super::spec::{Lasting, Port, Spec, Verbatim};
+use super::spec::{ClaimUse, Ephemeral, Lasting, Port, Spec, Verbatim};
 use super::{Exit, Likeness, Network, Phase, Pod, Record, Refusal};
 use crate::object::{Metadata, MetadataText};
 use crate::scheduler;
@@ -56,7 +56,11 @@ impl Pod {
             key: Arc::clone(key),
             revision,
             likeness: shared.likenesses.share(Arc::new(likeness)),
-            spec: shared.specs.share(Arc::new(spec.read(spec_text, needs)?)),
+            spec: shared.specs.share(Arc::new(spec.read(
+                spec_text,
+                needs,
+                (&key.name, &metadata.uid),
+            )?)),
             node: shared.names.share(spec.node_name.unwrap_or_default().into()),
             phase: phase(status.phase.as_deref().unwrap_or_default()),
             ready_since: ready.map(|since| since.unwrap_or(metadata.created)),
@@ -79,7 +83,7 @@ impl Spec {
     pub(crate) fn of_template(template: &serde_json::Value) -> Option<Self> {
         let text = template["spec"].to_string();
         let spec: SpecText = serde_json::from_str(&text).ok()?;
-        spec.read(&text, spec.needs(&StatusText::default(), false)).ok()
+        spec.read(&text, spec.needs(&StatusText::default(), false), ("", &Arc::default())).ok()
     }
 }
 
@@ -96,6 +100,28 @@ fn record(metadata: &MetadataText, status: &StatusText) -> Record {
         failures_before: metadata.index_failures().unwrap_or_default(),
         exits: all().filter_map(exit).collect(),
     }
+}
+
+/// The name and the uid of a pod.
+type Who<'a> = (&'a str, &'a Arc<str>);
+
+/// Most pods have volumes, and few have claims: the text of the others is not parsed.
+fn claims(volumes: &str, (pod, uid): Who<'_>) -> Result<Vec<ClaimUse>, serde_json::Error> {
+    if !volumes.contains("\"persistentVolumeClaim\"") && !volumes.contains("\"ephemeral\"") {
+        return Ok(Vec::new());
+    }
+    let volumes: Vec<serde_json::Value> = serde_json::from_str(volumes)?;
+    let claim = |volume: &serde_json::Value| {
+        let template = volume["ephemeral"].get("volumeClaimTemplate");
+        let made =
+            template.map(|it| Ephemeral { pod_uid: Arc::clone(uid), template: it.to_string() });
+        Some(ClaimUse { name: storage::claim_name(pod, volume)?, made })
+    };
+    let mut claims: Vec<ClaimUse> = volumes.iter().filter_map(claim).collect();
+    // Of two with one name, the one that makes the claim stays.
+    claims.sort_by(|first, second| second.cmp(first));
+    claims.dedup_by(|later, first| later.name == first.name);
+    Ok(claims)
 }
 
 fn phase(text: &str) -> Phase {
@@ -228,9 +254,9 @@ struct Condition<'a> {
 
 impl SpecText {
     /// `text` is what it was read from.
-    fn read(&self, text: &str, needs: Needs) -> Result<Spec, serde_json::Error> {
-        let [affinity, tolerations, spread] =
-            pick(text, ["affinity", "tolerations", "topologySpreadConstraints"]);
+    fn read(&self, text: &str, needs: Needs, pod: Who<'_>) -> Result<Spec, serde_json::Error> {
+        let [affinity, tolerations, spread, volumes] =
+            pick(text, ["affinity", "tolerations", "topologySpreadConstraints", "volumes"]);
         let scheduler = self.scheduler_name.as_deref().filter(|name| *name != scheduler::NAME);
         Ok(Spec {
             priority: self.priority.unwrap_or_default(),
@@ -244,6 +270,7 @@ impl SpecText {
             spread: Verbatim::read(spread)?,
             ports: self.ports(),
             containers: self.lasting().map(Container::lasting).collect(),
+            claims: claims(volumes.unwrap_or_default(), pod)?,
         })
     }
 

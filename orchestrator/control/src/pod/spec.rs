@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use podium_pod::resources::{Needs, Resources};
 use podium_types::k8s::api::core::v1::{
@@ -36,6 +37,26 @@ pub struct Spec {
     pub ports: Vec<Port>,
     /// Its containers and sidecars.
     pub containers: Vec<Lasting>,
+    /// Its claims, each once.
+    pub claims: Vec<ClaimUse>,
+}
+
+/// A claim that a pod has as a volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClaimUse {
+    /// Its name, in the pod's namespace.
+    pub name: String,
+    /// If it is made for the pod.
+    pub made: Option<Ephemeral>,
+}
+
+/// A claim that lives as long as its pod.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ephemeral {
+    /// Who owns it.
+    pub pod_uid: Arc<str>,
+    /// What it is made from, in JSON.
+    pub template: String,
 }
 
 /// A container that runs as long as its pod.

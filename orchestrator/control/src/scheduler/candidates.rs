@@ -9,6 +9,7 @@ use std::sync::Arc;
 use podium_pod::resources::{Needs, Usage};
 
 use super::shares::Shares;
+use super::volumes::Promises;
 use crate::bugs::{self, Bug};
 use crate::pod::{Likeness, Pod};
 use crate::world::{NodeBook, Tally, World};
@@ -58,6 +59,7 @@ pub(super) struct Candidates<'a> {
     /// The same pods one by one, each with the place of its node.
     pub(super) arrivals: Vec<(&'a Pod, usize)>,
     pub(super) shares: Shares<'a>,
+    pub(super) promises: Promises<'a>,
 }
 
 impl<'a> Candidates<'a> {
@@ -80,6 +82,7 @@ impl<'a> Candidates<'a> {
             placed: BTreeMap::new(),
             arrivals: Vec::new(),
             shares: Shares::new(world),
+            promises: Promises::default(),
         }
     }
 
@@ -87,6 +90,7 @@ impl<'a> Candidates<'a> {
     pub(super) fn place(&mut self, pod: &'a Pod, node: usize) {
         self.nodes[node].usage_mut().take(&pod.spec.needs);
         self.shares.give(pod);
+        self.promises.enter(self.world, pod, node);
         self.arrivals.push((pod, node));
         let placed = self.placed.entry(Arc::clone(&pod.likeness)).or_default();
         *placed.entry(node).or_default() += 1;

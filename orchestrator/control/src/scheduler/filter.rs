@@ -1,7 +1,7 @@
 //! What keeps a pod off a node, each filter with the reason that it gives to the user.
 //!
 //! For each node the first filter that objects is reported, in Kubernetes' order: cordoned, taints, not ready, selector and
-//! affinity, host ports, resources (each one that is short), spreading, other pods' company.
+//! affinity, volumes, host ports, resources (each one that is short), spreading, other pods' company.
 
 use std::borrow::Cow;
 

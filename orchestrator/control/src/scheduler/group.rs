@@ -15,6 +15,7 @@ use super::filter::{self, Reason};
 use super::profile::Profile;
 use super::shortlist::Shortlist;
 use super::spread::{self, Spread, Standing};
+use super::volumes::Volumes;
 use super::{score, verdict};
 use crate::pod::{Likeness, Pod, Spec};
 
@@ -29,6 +30,7 @@ pub(super) struct Group<'a> {
     pub(super) needs: Cow<'a, Needs>,
     spreads: Vec<Spread>,
     company: Company<'a>,
+    pub(super) volumes: Volumes<'a>,
     shortlist: Option<Shortlist>,
 }
 
@@ -41,12 +43,25 @@ impl<'a> Group<'a> {
         let profile = Profile::of(candidates.world, spec).unwrap_or_default();
         let spreads = spread::of(candidates, likeness, spec, profile.packs);
         let company = Company::new(candidates, likeness, spec);
-        Self { spec, profile, needs: profile.needs(spec), spreads, company, shortlist: None }
+        let volumes = Volumes::new(candidates.world, &likeness.namespace, spec);
+        Self {
+            spec,
+            profile,
+            needs: profile.needs(spec),
+            spreads,
+            company,
+            volumes,
+            shortlist: None,
+        }
     }
 
     /// The best candidate for the next pod; `None` if it fits nowhere. `left` is how many pods of the group are still to come, with this
     /// one.
     pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
+        if let Some(last) = self.volumes.given_back().and_then(|node| candidates.find(node)) {
+            let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
+            return in_turn.find(|node| self.score(candidates, *node).is_some());
+        }
         // On a shortlist, no candidate may get better.
         if self.company.attracts() || self.profile.packs || (left < FEW && self.shortlist.is_none())
         {
@@ -92,7 +107,8 @@ impl<'a> Group<'a> {
         let candidate = &candidates.nodes[node];
         let fits = candidate.fits(&self.needs)
             && filter::by_node(self.spec, candidate.book).is_none()
-            && self.company.objection(candidate.book).is_none();
+            && self.company.objection(candidate.book).is_none()
+            && self.volumes.objection(candidates, node).is_none();
         fits.then(|| {
             score::of_node(&self.profile, self.spec, candidate)
                 + score::of_company(&self.profile, self.company.liking(candidate.book))
@@ -102,6 +118,7 @@ impl<'a> Group<'a> {
     /// Whether the pod could be on a candidate if that had room.
     pub(super) fn suits(&self, candidates: &Candidates<'_>, node: usize) -> bool {
         filter::by_node(self.spec, candidates.nodes[node].book).is_none()
+            && self.volumes.objection(candidates, node).is_none()
             && self.by_neighbours(candidates, node).is_none()
     }
 
@@ -114,9 +131,10 @@ impl<'a> Group<'a> {
             .or_else(|| self.company.objection(candidates.nodes[node].book))
     }
 
-    /// Whether what keeps these pods off nodes keeps off all with their spec, whatever their labels.
+    /// Whether what keeps these pods off nodes keeps off all with their spec, whatever their labels and their namespace.
     pub(super) fn speaks_for_its_spec(&self) -> bool {
         self.company.allows_all()
+            && self.spec.claims.is_empty()
             && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
     }
 
@@ -151,7 +169,12 @@ impl<'a> Group<'a> {
 
     /// Why no candidate will do, with how many of them have each reason.
     pub(super) fn refusal(&self, candidates: &Candidates<'_>) -> String {
-        verdict::message(candidates.nodes.len(), &self.reasons(candidates))
+        match &self.volumes.obstacle {
+            Some(obstacle) => {
+                format!("0/{} nodes are available: {obstacle}.", candidates.nodes.len())
+            }
+            None => verdict::message(candidates.nodes.len(), &self.reasons(candidates)),
+        }
     }
 
     /// What speaks against candidates, and against how many.
@@ -159,7 +182,8 @@ impl<'a> Group<'a> {
         let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
         for (node, candidate) in candidates.nodes.iter().enumerate() {
             let by_node = filter::by_node(self.spec, candidate.book);
-            let mut why: Vec<Reason> = by_node.into_iter().collect();
+            let by_volumes = || self.volumes.objection(candidates, node).map(Reason::from);
+            let mut why: Vec<Reason> = by_node.or_else(by_volumes).into_iter().collect();
             if why.is_empty() {
                 why = filter::by_room(candidate, &self.needs);
             }

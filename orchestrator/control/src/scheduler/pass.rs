@@ -17,6 +17,7 @@ use super::preemption::{Preemption, Room};
 use super::profile::Profile;
 use super::shares::Shares;
 use super::verdict;
+use super::volumes::Volumes;
 use crate::bugs::{self, Bug};
 use crate::object::Object;
 use crate::plan::{Deed, Plan, Report};
@@ -177,8 +178,29 @@ impl<'a> Pass<'a> {
     }
 
     fn place(&mut self, pod: &'a Arc<Pod>, node: usize) {
+        let volumes = Volumes::new(self.candidates.world, &pod.key.namespace, &pod.spec);
+        if volumes.are_ready() {
+            self.placed.push((pod, node));
+        } else {
+            self.prepare(pod, &volumes, node);
+        }
         self.reserve(pod, node);
-        self.placed.push((pod, node));
+    }
+
+    /// Has the claims of a pod bound for a node. The pod follows in a later pass.
+    fn prepare(&mut self, pod: &Pod, volumes: &Volumes<'a>, node: usize) {
+        let preparation = volumes.prepare(&mut self.candidates, node, self.now);
+        self.plan.steps.extend(preparation.steps);
+        if let Some(rest) = preparation.rest {
+            self.plan.wake(rest);
+        }
+        if preparation.is_slow {
+            let node = &self.candidates.nodes[node].book.name;
+            let message = format!("Waiting for its volumes to be made for node {node}.");
+            let refusal =
+                Refusal { reason: "WaitingForVolumes".to_owned(), message, nominated: None };
+            self.plan.steps.extend(verdict::tell(pod, &refusal, self.now));
+        }
     }
 
     fn reserve(&mut self, pod: &'a Pod, node: usize) {

@@ -36,7 +36,7 @@ pub fn preference(spec: &Spec, node: &Node) -> i64 {
 }
 
 /// A term without expressions matches nothing, as Kubernetes has it.
-fn matches(term: &NodeSelectorTerm, node: &Node) -> bool {
+pub(crate) fn matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
     if expressions.is_empty() && fields.is_empty() {

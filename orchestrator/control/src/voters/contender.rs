@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta as Metadata;
+use podium_types::kinds::core::node::is_behind_nat;
 use podium_types::{Machine, ObjectKey, Step, Voting};
 use serde_json::json;
 
@@ -22,7 +23,7 @@ pub struct Contender {
     pub name: String,
     /// Its public identity key, as its Machine has it.
     pub key: String,
-    /// What an administrator, or the token that it joined with, says of its vote.
+    /// What an administrator, or the token that it joined with, says of its vote; behind NAT it is denied one.
     pub voting: Option<Voting>,
     /// Where it stands; empty if nothing is said.
     pub zone: String,
@@ -48,7 +49,12 @@ pub fn contenders(world: &World) -> Vec<Contender> {
         Some(Contender {
             name: key.name.clone(),
             key: identity,
-            voting: machine.spec.voting,
+            voting: match machine.spec.voting {
+                Some(Voting::Expelled) => Some(Voting::Expelled),
+                // The members of the store have to reach each other both ways.
+                _ if node.is_some_and(is_behind_nat) => Some(Voting::Denied),
+                voting => voting,
+            },
             zone: id.and_then(|id| nodes.zone(id)).unwrap_or_default().to_owned(),
             fit: lives && node.is_some_and(is_fit),
             cordoned: node.is_some_and(is_cordoned),

@@ -15,6 +15,7 @@ use super::waiting::Waiting;
 use crate::object::{Object, View};
 use crate::pod::Pod;
 use crate::selector::Labels;
+use crate::storage::{Link, links};
 
 /// The label by which an EndpointSlice names its service.
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -36,6 +37,7 @@ pub(super) struct Index {
     /// Objects that select others by labels: each under one pair that it asks for, or under none if it asks in other ways only.
     pub(super) selecting: BTreeMap<(Place, Option<Pair>), Keys>,
     pub(super) slices_by_service: BTreeMap<(String, String), Keys>,
+    pub(super) linked: BTreeMap<Link, Keys>,
     /// By when they last occurred.
     pub(super) events: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
     /// By when they were created.
@@ -70,6 +72,18 @@ impl Index {
         }
         before.into_iter().for_each(|object| self.remove(object));
         after.into_iter().for_each(|object| self.insert(object));
+        self.relink(before, after);
+    }
+
+    fn relink(&mut self, before: Option<&Object>, after: Option<&Object>) {
+        let [old, new] = [before, after].map(|object| object.map(links).unwrap_or_default());
+        let Some(Object { key, .. }) = after.or(before).filter(|_| old != new) else { return };
+        for link in &old {
+            take(&mut self.linked, link, key);
+        }
+        for link in new {
+            self.linked.entry(link).or_default().insert(Arc::clone(key));
+        }
     }
 
     fn introduce(&mut self, object: &Object) {

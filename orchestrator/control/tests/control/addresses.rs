@@ -1,9 +1,10 @@
 //! Endpoints beside slices, and the objects that tell of Services' addresses.
 
-use podium_types::k8s::api::core::v1::Endpoints;
+use podium_control::voters::contenders;
+use podium_types::k8s::api::core::v1::{Endpoints, Node};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, Propagation, Step, object};
+use podium_types::{ObjectKey, Propagation, Step, Voting, object};
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
@@ -199,4 +200,35 @@ fn a_range_goes_when_nobody_has_an_address_of_it() {
     cluster.settle();
     assert_eq!(ready(&cluster, "wide"), None);
     assert_at_rest(&cluster);
+}
+
+#[test]
+fn nodes_name_their_parts_of_ipv6_once_the_cluster_has_it() {
+    let mut cluster = cluster(1);
+    let key = cluster.api.typed::<Node>().remove(0).0;
+    cluster.patch(&key, None, json!({"spec": {"podCIDRs": ["10.244.1.0/24"]}}));
+    cluster.settle();
+    cluster.put(json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
+        "metadata": {"name": "ipv6", "annotations": {"podium.dev/pod-cidr": "fd00:244::/64"}},
+        "spec": {"cidrs": ["fd00:96::/112"]},
+    }));
+    cluster.settle();
+    let node = cluster.api.get(&key).expect("the node");
+    assert_eq!(node["spec"]["podCIDRs"], json!(["10.244.1.0/24", "fd00:244::af4:100/120"]));
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_machine_behind_nat_is_denied_a_vote() {
+    let mut cluster = cluster(1);
+    let key = cluster.api.typed::<Node>().remove(0).0;
+    cluster.put(json!({
+        "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": key.name},
+        "spec": {"identityKey": "CQ==", "voting": "Preferred"},
+    }));
+    let voting = |cluster: &Cluster| contenders(cluster.api.world())[0].voting;
+    assert_eq!(voting(&cluster), Some(Voting::Preferred));
+    cluster.patch(&key, None, json!({"metadata": {"labels": {"podium.dev/behind-nat": "true"}}}));
+    assert_eq!(voting(&cluster), Some(Voting::Denied));
 }

@@ -91,7 +91,7 @@ pub(crate) struct ServerNames {
     pub(crate) node: String,
     /// The machine's own addresses.
     pub(crate) machine: Vec<IpAddr>,
-    /// Names and addresses of the cluster's other nodes, which pass connections on to this one.
+    /// Names and addresses of the cluster's other nodes, and of whatever else passes connections on to this one.
     pub(crate) others: Vec<String>,
     /// See `others`.
     pub(crate) other_addresses: Vec<IpAddr>,

@@ -338,13 +338,14 @@ async fn start(
     }
     let authority = Authority::obtain(&*store).await.expect("an authority").pem().to_owned();
     let key = cluster.identity.key.public().to_vec();
-    let enrolment = Enrolment { name, key, voter: true, may_vote: true };
+    let enrolment = Enrolment { name, key, voter: true, may_vote: true, in_cloud: false };
     let pods = enrolment::enrol(&enrolment, &client, || store.local(), &trouble).await;
     let admission = Enroller {
         pipeline: pipeline.clone(),
         cluster: cluster.id,
         authority_pem: authority.clone(),
         voters: cluster.voters.clone(),
+        in_cloud: false,
     };
     assert!(cluster.former.join_handler.set(Arc::new(admission)).is_ok());
     (cluster, pipeline, authority, pods)

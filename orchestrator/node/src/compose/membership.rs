@@ -91,7 +91,8 @@ pub(super) async fn voter(
         .with_leaders(cluster.former.clone());
     let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
-    let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true };
+    let in_cloud = config.cluster.external_cloud;
+    let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
     let authority = Arc::new(Authority::obtain(&*state).await?);
     tokens::prepare(Arc::clone(&state)).await;
     let node_pods = enrolment::enrol(&enrolment, &client, || state.local(), no_place).await;
@@ -101,6 +102,7 @@ pub(super) async fn voter(
         cluster: cluster.id,
         authority_pem: authority.pem().to_owned(),
         voters: cluster.voters.clone(),
+        in_cloud,
     };
     // Nobody else sets it.
     let _ = cluster.former.join_handler.set(Arc::new(admission));

@@ -6,6 +6,7 @@ use anyhow::bail;
 use podium_api::admission::pod_security::Level;
 use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange};
 use podium_api::tokens::ISSUER;
+use podium_dataplane::FamilyConfig;
 use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;
 
@@ -41,6 +42,12 @@ impl Ranges {
             kubernetes: Ipv4Addr::from(services_first + 1),
             dns: Ipv4Addr::from(services_first + DNS_OFFSET),
         })
+    }
+
+    /// What the data path is made for at first.
+    pub(super) fn ipv4(self) -> FamilyConfig {
+        let Self { node_pods, cluster_pods, services, dns, .. } = self;
+        FamilyConfig { node_pods, cluster_pods, services, dns: Some(dns.into()) }
     }
 }
 

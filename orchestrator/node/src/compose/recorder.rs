@@ -13,6 +13,7 @@ use crate::last_words::{Copies, LastWords};
 use crate::machines::Machines;
 use crate::machines::local::{Measure, Metrics, TakeImage, ThisMachine};
 use crate::os::Os;
+use crate::withdrawal::Progress;
 
 impl Parts {
     /// Has others keep what this machine says. Returns what it keeps of others, and the machine itself, as it is asked.
@@ -21,6 +22,7 @@ impl Parts {
         os: Arc<Os>,
         agent: Agent,
         images: Images,
+        progress: Arc<Progress>,
     ) -> (Arc<Copies>, Arc<dyn MachineStreams>) {
         let (name, machines) = (self.name.clone(), self.directory.clone());
         let peers = Arc::clone(&self.cluster.peers);
@@ -32,7 +34,7 @@ impl Parts {
             let os = Arc::clone(&os);
             Box::pin(async move { os.take(&image, bytes, body).await })
         });
-        let pages = self.start_telemetry(agent.clone());
+        let pages = self.start_telemetry(agent.clone(), progress);
         let metrics: Box<Metrics> = Box::new(move |page| Box::pin(Arc::clone(&pages).text(page)));
         let measure: Box<Measure> = Box::new(move |depth| {
             let agent = agent.clone();

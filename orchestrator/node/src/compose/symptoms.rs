@@ -11,8 +11,11 @@ use super::{Parts, STATE};
 use crate::symptoms::{Finding, Neighbours, Symptoms};
 
 impl Parts {
-    /// Looks from now on; the receiver has what is found.
-    pub(super) fn start_symptoms(&self, agent: Agent) -> watch::Receiver<Vec<Finding>> {
+    /// Looks from now on; the receivers have what is found, and the largest packet that passes while that is a finding.
+    pub(super) fn start_symptoms(
+        &self,
+        agent: Agent,
+    ) -> (watch::Receiver<Vec<Finding>>, watch::Receiver<Option<u16>>) {
         let factor = self.config.timings.factor.max(1);
         let partition = match &self.machine_status.state {
             StateStatus::Mounted { device, .. } => device.clone(),
@@ -34,7 +37,8 @@ impl Parts {
             agent,
         };
         let (found, findings) = watch::channel(Vec::new());
+        let limit = symptoms.neighbours.limit();
         tokio::spawn(symptoms.run(found));
-        findings
+        (findings, limit)
     }
 }

@@ -10,10 +10,11 @@ use podium_shipper::{Folders, Shipper, Tallies};
 use super::{Parts, STATE};
 use crate::export::{self, Known};
 use crate::metrics::Pages;
+use crate::withdrawal::Progress;
 
 impl Parts {
     /// Sends logs whenever somebody wants them; gives the pages.
-    pub(super) fn start_telemetry(&self, agent: Agent) -> Arc<Pages> {
+    pub(super) fn start_telemetry(&self, agent: Agent, progress: Arc<Progress>) -> Arc<Pages> {
         let config = agent.config();
         let shipper = Arc::new(Shipper {
             node: self.name.clone(),
@@ -30,6 +31,13 @@ impl Parts {
         });
         tokio::spawn(export::run(Arc::clone(&shipper), Known(Arc::clone(&self.state))));
         let census = Box::new(move || agent.census());
-        Arc::new(Pages { census, dns: Arc::clone(&self.dns), shipper, turn: Arc::default() })
+        let programmed = Box::new(move || progress.own());
+        Arc::new(Pages {
+            census,
+            dns: Arc::clone(&self.dns),
+            shipper,
+            programmed,
+            turn: Arc::default(),
+        })
     }
 }

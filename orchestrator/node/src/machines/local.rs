@@ -94,6 +94,7 @@ impl MachineStreams for ThisMachine {
     fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move {
             match order {
+                Order::ShowDrops => crate::filter::drops::show().await,
                 Order::ShowImages => loading::show(self.images.clone()).await,
                 Order::UnloadImage { name } => loading::unload(self.images.clone(), &name).await,
                 order => orders::carry_out(order)

@@ -27,6 +27,7 @@ pub(super) async fn carry_out(order: Order) -> anyhow::Result<Value> {
             return Ok(json!(ask(move |init| init.configure(text, limit, dry_run)).await?));
         }
         Order::ShowImages | Order::UnloadImage { .. } => bail!("PID 1 knows no images"),
+        Order::ShowDrops => bail!("PID 1 knows no filter"),
         Order::KeepConfig { digest } => Request::KeepConfig { digest },
         Order::Reset { what } => match what.as_str() {
             "state" => Request::Reset(Wipe::State),

@@ -65,7 +65,7 @@ async fn formed(store: &EphemeralStore) -> Maker {
 async fn rounds(leader: &Maker, count: u32) -> usize {
     let mut left = 0;
     for attempt in 0..count {
-        left = leader.round(attempt).await.expect("a round");
+        left = leader.round_of(MARK, attempt).await.expect("a round");
     }
     left
 }
@@ -144,7 +144,7 @@ dat: {}
     let first = leader(&store, text);
     assert_eq!(rounds(&first, 1).await, 0);
     let view = store.local();
-    assert_eq!(view.range(WAITING).count(), 0);
+    assert_eq!(view.range(&format!("{MARK}/")).count(), 0);
     let prefix = ObjectKey::prefix(&resources::EVENTS, Some("default"));
     let events = view.range(&prefix);
     let events: Vec<Value> =
@@ -176,4 +176,17 @@ spec:
     assert_eq!(rounds(&leader(&store, text), 2).await, 0);
     let key = ObjectKey::new(GroupResource::new("example.org", "gadgets"), "", "one");
     assert!(store.local().get(&key.storage_key()).is_some());
+}
+
+#[tokio::test]
+async fn the_class_local_is_made_once_and_stays_deleted() {
+    let store = EphemeralStore::default();
+    let first = formed(&store).await;
+    assert_eq!(first.round_of(STANDARD, 0).await.expect("a round"), 0);
+    let key = ObjectKey::new(resources::STORAGE_CLASSES, "", "local").storage_key();
+    assert!(store.local().get(&key).is_some());
+    let delete = Operation::Delete { key: key.as_str().into() };
+    first.transact(Vec::new(), vec![delete]).await.expect("deleted");
+    leader(&store, APPLICATION).round_of(STANDARD, 0).await.expect("a round");
+    assert!(store.local().get(&key).is_none());
 }

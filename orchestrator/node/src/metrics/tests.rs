@@ -44,7 +44,13 @@ async fn all_pages() -> Vec<(&'static str, String)> {
         tallies: Tallies::default(),
     });
     let census = Box::new(Census::default);
-    let pages = Arc::new(Pages { census, dns: Arc::default(), shipper, turn: Arc::default() });
+    let pages = Arc::new(Pages {
+        census,
+        dns: Arc::default(),
+        shipper,
+        programmed: Box::new(|| 1),
+        turn: Arc::default(),
+    });
     let mut all = vec![("apiserver", of_voter(&store, VoterMetrics::start(store.clone())).await)];
     for (job, page) in [
         ("kubelet", MetricsPage::Agent),

@@ -4,57 +4,80 @@
 //! and by `podium_pod`'s admission.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use podium_dataplane::{Endpoint, ServiceAddress, ServiceTable};
+use podium_dataplane::{Endpoint, ServiceAddress};
 use podium_pod::resources::host_port;
 use podium_types::k8s::api::core::v1::{ContainerPort, Pod};
 
-use super::protocol_of;
+use super::claims::{Claim, Claims, Owner, Way};
+use super::rows::protocol_of;
 use crate::follow::News;
 
-/// A port and where it leads. The address 0.0.0.0 stands for all that the node has.
+/// A port and where it leads. An unspecified address stands for all that the node has of the endpoint's family.
 type Forward = (ServiceAddress, Endpoint);
 
-/// By the keys of the pods that have any.
+/// See the module.
 #[derive(Default)]
-pub(super) struct HostPorts(BTreeMap<String, Vec<Forward>>);
+pub(super) struct HostPorts {
+    /// By the keys of the pods that have any.
+    forwards: BTreeMap<String, Vec<Forward>>,
+    touched: BTreeSet<String>,
+}
 
 impl HostPorts {
-    /// Takes in news of all pods, and says whether the table may have changed.
-    pub(super) fn take(&mut self, node: &str, news: &News) -> bool {
+    /// Takes in news of all pods.
+    pub(super) fn take(&mut self, node: &str, news: &News) {
         match news {
             News::All(records) => {
-                self.0.clear();
+                self.touched.extend(std::mem::take(&mut self.forwards).into_keys());
                 for record in records {
                     self.set(node, &record.key, &record.value);
                 }
-                true
             }
-            News::Changes(events) => events.iter().fold(false, |changed, event| {
-                let pod = event.record.as_ref().map(|record| &*record.value);
-                changed | self.set(node, &event.key, pod.unwrap_or_default())
-            }),
+            News::Changes(events) => {
+                for event in events {
+                    let pod = event.record.as_ref().map(|record| &*record.value);
+                    self.set(node, &event.key, pod.unwrap_or_default());
+                }
+            }
         }
     }
 
-    fn set(&mut self, node: &str, key: &str, pod: &[u8]) -> bool {
-        match forwards(node, pod).filter(|all| !all.is_empty()) {
-            Some(all) => self.0.insert(key.to_owned(), all.clone()) != Some(all),
-            None => self.0.remove(key).is_some(),
+    /// For when the node's addresses change.
+    pub(super) fn touch_all(&mut self) {
+        self.touched.extend(self.forwards.keys().cloned());
+    }
+
+    /// Claims the ports of the pods that have changed. A pod gets no address that is not the node's.
+    pub(super) fn settle(&mut self, addresses: &[IpAddr], claims: &mut Claims) {
+        for pod in std::mem::take(&mut self.touched) {
+            let mut wanted = Vec::new();
+            for (from, to) in self.forwards.get(&pod).into_iter().flatten() {
+                let own = addresses
+                    .iter()
+                    .filter(|it| from.address.is_unspecified() || from.address == **it);
+                let loopback = Some(&from.address).filter(|it| it.is_loopback() && it.is_ipv4());
+                let meant = own.chain(loopback).filter(|it| it.is_ipv6() == to.address.is_ipv6());
+                wanted.extend(meant.map(|&address| Claim {
+                    address: ServiceAddress { address, ..*from },
+                    way: Way::HostPort,
+                    since: None,
+                    row: [*to].into_iter().collect(),
+                }));
+            }
+            claims.set(Owner::Pod(pod), wanted);
         }
     }
 
-    /// The table with the ports added. A pod gets no address that is not the node's, and no port that is a Service's.
-    pub(super) fn added_to(&self, mut table: ServiceTable, addresses: &[Ipv4Addr]) -> ServiceTable {
-        for (from, to) in self.0.values().flatten() {
-            let is_meant = |it: &Ipv4Addr| from.address.is_unspecified() || from.address == *it;
-            for address in addresses.iter().copied().filter(is_meant) {
-                let row = ServiceAddress { address, ..*from };
-                table.entry(row).or_insert_with(|| BTreeSet::from([*to]));
-            }
+    fn set(&mut self, node: &str, key: &str, pod: &[u8]) {
+        let has_changed = match forwards(node, pod).filter(|all| !all.is_empty()) {
+            Some(all) => self.forwards.insert(key.to_owned(), all.clone()) != Some(all),
+            None => self.forwards.remove(key).is_some(),
+        };
+        if has_changed {
+            self.touched.insert(key.to_owned());
         }
-        table
     }
 }
 
@@ -67,20 +90,29 @@ fn forwards(node: &str, pod: &[u8]) -> Option<Vec<Forward>> {
     if spec.node_name? != node || spec.host_network == Some(true) || has_ended {
         return None;
     }
-    let address = status.pod_ip?.parse().ok()?;
+    let addresses = status.pod_ips.iter().flatten().map(|it| &it.ip).chain(&status.pod_ip);
+    let addresses: BTreeSet<IpAddr> =
+        addresses.filter_map(|address| address.parse().ok()).collect();
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    Some(ports.filter_map(|port| forward(port, address)).collect())
+    Some(
+        ports
+            .flat_map(|port| addresses.iter().filter_map(move |address| forward(port, *address)))
+            .collect(),
+    )
 }
 
-fn forward(port: &ContainerPort, address: Ipv4Addr) -> Option<Forward> {
+fn forward(port: &ContainerPort, address: IpAddr) -> Option<Forward> {
     let on_host = host_port(port, false)?;
     let from = ServiceAddress {
         address: on_host.address.parse().ok()?,
         protocol: protocol_of(Some(&on_host.protocol))?,
         port: u16::try_from(on_host.port).ok()?,
     };
-    Some((from, Endpoint { address, port: u16::try_from(port.container_port).ok()? }))
+    // Who names 0.0.0.0 or :: means that family, and who names nothing means both.
+    let is_named = port.host_ip.as_ref().is_some_and(|named| !named.is_empty());
+    let to = Endpoint { address, port: u16::try_from(port.container_port).ok()? };
+    (!is_named || from.address.is_ipv6() == address.is_ipv6()).then_some((from, to))
 }
 
 #[cfg(test)]
@@ -93,46 +125,62 @@ mod tests {
         let port =
             json!({"containerPort": 80, "hostPort": 8080, "hostIP": host, "protocol": protocol});
         let spec = json!({"nodeName": "n1", "hostNetwork": false, "containers": [{"name": "c", "ports": [port]}]});
-        let status = json!({"phase": "Running", "podIP": format!("10.244.0.{last}")});
-        json!({"metadata": {}, "spec": spec, "status": status}).to_string()
+        let addresses =
+            json!([{"ip": format!("10.244.0.{last}")}, {"ip": format!("fd00::{last}")}]);
+        json!({"metadata": {}, "spec": spec, "status": {"phase": "Running", "podIPs": addresses}})
+            .to_string()
     }
 
-    /// The last byte of the node's address, the protocol, and the last byte of the pod's.
-    fn rows(ports: &HostPorts) -> Vec<(u8, u8, u8)> {
-        let addresses = [7, 8].map(|last| Ipv4Addr::new(192, 0, 2, last));
-        let table = ports.added_to(ServiceTable::new(), &addresses);
-        let rows = table.iter().map(|(from, to)| {
-            let to = to.first().expect("an endpoint");
-            assert_eq!((from.port, to.port), (8080, 80));
-            (from.address.octets()[3], from.protocol.number(), to.address.octets()[3])
+    /// What has changed, as `address/protocol pod`.
+    fn changes(ports: &mut HostPorts, claims: &mut Claims) -> Vec<String> {
+        ports.settle(
+            &["192.0.2.7", "2001:db8::7"].map(|it| it.parse().expect("an address")),
+            claims,
+        );
+        let rows = claims.changes().into_iter().map(|(from, row)| {
+            let to = row.and_then(|row| row.endpoints.first().copied());
+            assert!(from.port == 8080 && to.is_none_or(|to| to.port == 80));
+            let to = to.map_or_else(|| "gone".to_owned(), |to| to.address.to_string());
+            format!("{}/{} {to}", from.address, from.protocol.number())
         });
         rows.collect()
     }
 
     #[test]
     fn one_port_leads_to_several_pods_by_address_and_protocol() {
-        let mut ports = HostPorts::default();
+        let (mut ports, mut claims) = (HostPorts::default(), Claims::default());
         for (last, host, protocol) in [
-            (2, "192.0.2.7", "TCP"),
-            (3, "192.0.2.8", "TCP"),
+            (2, "127.0.0.1", "TCP"),
+            (3, "192.0.2.7", "TCP"),
             (4, "", "UDP"),
             (5, "10.96.0.1", "TCP"),
+            (6, "::", "SCTP"),
         ] {
             ports.set("n1", &last.to_string(), pod(last, host, protocol).as_bytes());
         }
-        assert_eq!(rows(&ports), [(7, 6, 2), (7, 17, 4), (8, 6, 3), (8, 17, 4)]);
+        let expected = [
+            "127.0.0.1/6 10.244.0.2",
+            "192.0.2.7/6 10.244.0.3",
+            "192.0.2.7/17 10.244.0.4",
+            "2001:db8::7/17 fd00::4",
+            "2001:db8::7/132 fd00::6",
+        ];
+        assert_eq!(changes(&mut ports, &mut claims), expected);
     }
 
     #[test]
     fn only_a_pod_that_lives_here_in_a_network_of_its_own_has_its_port() {
-        let here = pod(2, "", "TCP");
+        let here = pod(2, "0.0.0.0", "TCP");
         let others = [("Running", "Failed"), ("n1", "n2"), ("false", "true"), (here.as_str(), "")];
-        let mut ports = HostPorts::default();
+        let (mut ports, mut claims) = (HostPorts::default(), Claims::default());
+        let mut told = |pod: &str| {
+            ports.set("n1", "web", pod.as_bytes());
+            changes(&mut ports, &mut claims)
+        };
         for (word, other) in others {
-            assert!(ports.set("n1", "web", here.as_bytes()));
-            assert!(!ports.set("n1", "web", here.as_bytes()));
-            assert!(ports.set("n1", "web", here.replace(word, other).as_bytes()));
-            assert!(rows(&ports).is_empty(), "{other}");
+            assert_eq!(told(&here), ["192.0.2.7/6 10.244.0.2"]);
+            assert!(told(&here).is_empty());
+            assert_eq!(told(&here.replace(word, other)), ["192.0.2.7/6 gone"], "{other}");
         }
     }
 }

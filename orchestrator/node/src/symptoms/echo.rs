@@ -8,7 +8,7 @@
 //! cluster's token. A version that does not know of this answers nothing, and nothing is said about it.
 
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +23,9 @@ use super::path::SMALL_BYTES;
 
 const WORDS_BYTES: usize = 16;
 const SEALED_BYTES: usize = WORDS_BYTES + 32;
-/// Of IPv4 and UDP.
-const HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
+/// Of IP and UDP. In IPv6 the smallest packet is that much larger than it says.
+const IPV4_HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
+const IPV6_HEADERS_BYTES: usize = IPV4_HEADERS_BYTES + 20;
 const QUESTION: u8 = 1;
 const ANSWER: u8 = 2;
 /// More than a round asks for.
@@ -60,13 +61,21 @@ pub(super) struct Echo {
 }
 
 impl Echo {
-    pub(super) fn open(address: SocketAddrV4, token: &[u8]) -> io::Result<Self> {
-        let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
+    /// At all addresses of both families, or of IPv4 where the kernel has no other.
+    pub(super) fn open(port: u16, token: &[u8]) -> io::Result<Self> {
+        let of = |domain| Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));
+        let (socket, any) = match of(Domain::IPV6) {
+            Ok(socket) => {
+                socket.set_only_v6(false)?;
+                (socket, IpAddr::V6(Ipv6Addr::UNSPECIFIED))
+            }
+            Err(_) => (of(Domain::IPV4)?, IpAddr::from([0; 4])),
+        };
         // Announcements come to the same port, and are another socket's.
         socket.set_reuse_address(true)?;
         socket.set_multicast_all_v4(false)?;
         socket.set_nonblocking(true)?;
-        socket.bind(&address.into())?;
+        socket.bind(&SocketAddr::new(any, port).into())?;
         let socket = Arc::new(UdpSocket::from_std(socket.into())?);
         let own = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token), b"podium node 1: echo");
         let key = hmac::Key::new(hmac::HMAC_SHA256, own.as_ref());
@@ -81,19 +90,22 @@ impl Echo {
     /// that for what was overtaken.
     pub(super) async fn ask(
         &mut self,
-        asked: &[(SocketAddrV4, Vec<u16>)],
+        asked: &[(SocketAddr, Vec<u16>)],
         patience: Duration,
     ) -> Vec<Answers> {
         self.round = self.round.wrapping_add(1);
         while self.arrivals.try_recv().is_ok() {}
         let began = Instant::now();
         for ((address, sizes), place) in asked.iter().zip(0..=u8::MAX) {
+            let headers_bytes =
+                if address.is_ipv4() { IPV4_HEADERS_BYTES } else { IPV6_HEADERS_BYTES };
             for &size in sizes {
                 let words =
                     Words { kind: QUESTION, round: self.round, place, size, time_milliseconds: 0 };
                 let mut bytes = seal(words, &self.key);
-                bytes.resize(usize::from(size.max(SMALL_BYTES)) - HEADERS_BYTES, 0);
-                send(&self.socket, &bytes, (*address).into());
+                bytes.resize(usize::from(size).saturating_sub(headers_bytes).max(SEALED_BYTES), 0);
+                // Linux takes an address of IPv4 as it is, also on a socket of both families.
+                send(&self.socket, &bytes, *address);
             }
         }
         let mut all = vec![Answers::default(); asked.len()];
@@ -177,10 +189,10 @@ mod tests {
 
     use super::*;
 
-    const ANY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
+    const ANY: u16 = 0;
 
-    fn address(socket: &UdpSocket) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, socket.local_addr().expect("an address").port())
+    fn address(socket: &UdpSocket) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, socket.local_addr().expect("an address").port()).into()
     }
 
     #[test]
@@ -216,13 +228,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_packet_is_as_large_as_it_says_and_the_time_in_its_answer_is_compared() {
+        ask_and_compare(Ipv4Addr::LOCALHOST.into(), 20 + 8).await;
+        ask_and_compare(Ipv6Addr::LOCALHOST.into(), 40 + 8).await;
+    }
+
+    async fn ask_and_compare(at: IpAddr, headers_bytes: usize) {
         let mut asker = Echo::open(ANY, b"ours").expect("a port");
-        let (peer, key) = (UdpSocket::bind(ANY).await.expect("a port"), asker.key.clone());
-        let asked = [(address(&peer), vec![1500])];
+        let (peer, key) = (UdpSocket::bind((at, ANY)).await.expect("a port"), asker.key.clone());
+        let asked = [(peer.local_addr().expect("an address"), vec![1500])];
         let answer = async {
             let mut bytes = [0; 2000];
             let (length, from) = peer.recv_from(&mut bytes).await.expect("a question");
-            assert_eq!(length, 1500 - 20 - 8);
+            assert_eq!(length, 1500 - headers_bytes);
             let question = open(&bytes[..SEALED_BYTES], &key).expect("sealed");
             let time_milliseconds = Timestamp::now().as_millisecond() - 3_600_000;
             let answer = Words { kind: ANSWER, time_milliseconds, ..question };

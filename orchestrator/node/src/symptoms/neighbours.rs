@@ -1,7 +1,7 @@
 //! The few machines with which this one compares its clock and tries its packets, however many there are.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ pub(crate) struct Neighbours {
     mtu_bytes: watch::Receiver<u32>,
     patience: Duration,
     echo: Option<Echo>,
-    ways: BTreeMap<(String, Ipv4Addr), Way>,
+    ways: BTreeMap<(String, IpAddr), Way>,
+    limit: watch::Sender<Option<u16>>,
     skew: Skew,
 }
 
@@ -40,12 +41,12 @@ impl Neighbours {
         mtu_bytes: watch::Receiver<u32>,
         factor: u32,
     ) -> Self {
-        let echo = Echo::open(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PEER_PORT), token)
+        let echo = Echo::open(PEER_PORT, token)
             .inspect_err(|error| tracing::warn!(%error, "clocks and MTUs are not compared"))
             .ok();
         directory.mark_changed();
-        let (ways, skew) = Default::default();
-        Self { name, directory, mtu_bytes, patience: PATIENCE * factor, echo, ways, skew }
+        let (ways, limit, skew) = Default::default();
+        Self { name, directory, mtu_bytes, patience: PATIENCE * factor, echo, ways, limit, skew }
     }
 
     /// Asks all once, and goes on with those whose large packet is missing.
@@ -56,6 +57,13 @@ impl Neighbours {
         while self.ways.values().any(Way::is_searching) {
             self.round(Way::is_searching).await;
         }
+        let least = self.ways.values().filter_map(Way::limit).min();
+        self.limit.send_if_modified(|known| std::mem::replace(known, least) != least);
+    }
+
+    /// The largest packet that reaches all, while that is less than the link claims.
+    pub(crate) fn limit(&self) -> watch::Receiver<Option<u16>> {
+        self.limit.subscribe()
     }
 
     /// What is wrong with the clock.
@@ -87,7 +95,7 @@ impl Neighbours {
         let ways: Vec<_> = self.ways.iter_mut().filter(|(_, way)| takes_part(way)).collect();
         let asked: Vec<_> = ways
             .iter()
-            .map(|((_, address), way)| (SocketAddrV4::new(*address, PEER_PORT), way.sizes()))
+            .map(|((_, address), way)| (SocketAddr::new(*address, PEER_PORT), way.sizes()))
             .collect();
         let answers = echo.ask(&asked, self.patience).await;
         let mut readings = Vec::new();
@@ -106,12 +114,15 @@ impl Neighbours {
 }
 
 /// By name and address.
-fn choose(directory: &Directory, me: &str) -> Vec<(String, Ipv4Addr)> {
+fn choose(directory: &Directory, me: &str) -> Vec<(String, IpAddr)> {
     let after = directory.range::<str, _>((Excluded(me), Unbounded));
     let ring = after.chain(directory.range::<str, _>((Unbounded, Excluded(me))));
-    let reachable = |(name, entry): (&String, &Entry)| match entry.addresses.first() {
-        Some(IpAddr::V4(address)) if !entry.key.is_empty() => Some((name.clone(), *address)),
-        _ => None,
+    let own = directory.get(me).map(|entry| entry.addresses.as_slice()).unwrap_or_default();
+    // As the tunnels go: by the first address of a family that both have.
+    let is_foreign = |it: &&IpAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
+    let reachable = |(name, entry): (&String, &Entry)| {
+        let address = entry.addresses.iter().min_by_key(is_foreign)?;
+        (!entry.key.is_empty()).then(|| (name.clone(), *address))
     };
     let voters = ring.clone().filter(|(_, entry)| entry.voter).filter_map(reachable).take(OF_EACH);
     let mut chosen: Vec<_> = voters.chain(ring.filter_map(reachable).take(OF_EACH)).collect();

@@ -6,7 +6,7 @@ use std::time::Instant;
 use podium_forming::{ClusterId, MachineIdentity, Standing};
 use podium_store::{MessageKind, TransportError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::*;
 use crate::frame;

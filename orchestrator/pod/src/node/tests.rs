@@ -180,6 +180,22 @@ fn what_is_left_of_a_pod_that_the_api_has_no_more_is_taken_down() {
 }
 
 #[test]
+fn pod_that_the_first_list_was_too_old_for_returns_unless_it_is_deleted_meanwhile() {
+    let mut node = Node::new();
+    node.list(&[], &[left("u", "p"), left("v", "q")]);
+    let wanted = pod("u", "p", asks(100));
+    node.desire(&wanted);
+    node.desire(&pod("v", "q", asks(100)));
+    node.decide(|node, now, out| node.remove(now, "ns", "q", out));
+    assert!(node.pods.returned().is_empty(), "what is left of it is in the way");
+    for uid in ["u", "v"] {
+        node.take_down(uid);
+        node.answer(uid, forgets, None);
+    }
+    assert_eq!(node.pods.returned(), [wanted]);
+}
+
+#[test]
 fn pod_that_is_not_in_a_later_list_is_removed() {
     let mut node = Node::new();
     node.list(&[&pod("u", "p", asks(100))], &[]);

@@ -12,6 +12,7 @@ use openraft::rt::AsyncRuntime;
 use podium_pod::{Exit, Instance, InstanceState, PodRecord, Remains, Sandbox, WITHDRAW_LIMIT};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
+use podium_types::kinds::podium::announcement::OFFER;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
@@ -119,7 +120,10 @@ impl Host {
         json!({
             "apiVersion": "v1",
             "kind": "Node",
-            "metadata": { "name": name, "labels": { "kubernetes.io/hostname": name } },
+            "metadata": {
+                "name": name, "labels": { "kubernetes.io/hostname": name },
+                "annotations": { OFFER: json!({ "networks": ["192.0.2.0/24"] }).to_string() },
+            },
             "status": {
                 "capacity": resources,
                 "allocatable": resources,

@@ -11,6 +11,7 @@ use podium_store::{
 use super::{Cluster, Load, SimStore, audit};
 use crate::access::Access;
 use crate::agent;
+use crate::drivers;
 use crate::executor::Life;
 use crate::forming;
 use crate::lead;
@@ -40,7 +41,7 @@ async fn run(cluster: Cluster, life: Life) {
             cluster.install(life, &store);
             drop(spawn(forming::life::take_place(cluster.clone(), life.node, store.clone())));
         }
-        Load::Store | Load::Orchestrator | Load::Workloads | Load::Tenants => {
+        Load::Store | Load::Orchestrator | Load::Workloads | Load::Tenants | Load::Claims => {
             cluster.install(life, &store);
             found(&cluster, &store).await;
         }
@@ -73,6 +74,9 @@ fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
         let name = name_of(node);
         let user = User::system(&format!("node:{name}"));
         let access = Access::new(cluster.clone(), node, user);
+        if cluster.setup.load == Load::Claims {
+            drop(spawn(drivers::open(cluster.clone(), name.clone(), access.clone())));
+        }
         drop(spawn(agent::run(name, host, store.clone(), access)));
     }
 }

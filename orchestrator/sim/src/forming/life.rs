@@ -94,7 +94,7 @@ pub(crate) async fn take_place(cluster: Cluster, node: u16, store: SimStore) {
     let pipeline = access::pipeline(&cluster, node, handle);
     let client: SharedClient = Arc::new(Voter::new(pipeline, &machine.name));
     let (name, key) = (machine.name, machine.public_key);
-    let enrolment = Enrolment { name, key, voter: true, may_vote: true };
+    let enrolment = Enrolment { name, key, voter: true, may_vote: true, in_cloud: false };
     while enrolment.settled(&store.local()).is_none() {
         match enrolment.attempt(&client).await {
             Ok(_) => return,
@@ -119,7 +119,7 @@ pub(super) async fn give_place(
     let pipeline = access::pipeline(&cluster, node, handle);
     let client: SharedClient = Arc::new(Voter::new(pipeline, &machine.name));
     let (name, key) = (machine.name, machine.public_key);
-    let enrolment = Enrolment { name, key, voter: false, may_vote: true };
+    let enrolment = Enrolment { name, key, voter: false, may_vote: true, in_cloud: false };
     let pods = enrolment.attempt(&client).await.map_err(|error| error.to_string())?;
     let (authority_pem, voters) = (String::new(), Vec::new());
     Ok(Joined { cluster: id, authority_pem, pods, voters })

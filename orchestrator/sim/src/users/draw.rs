@@ -83,10 +83,16 @@ pub(super) fn change() -> Value {
 
 pub(super) fn service(namespace: &str) -> Value {
     let app = app();
+    let mut spec =
+        json!({ "selector": { "app": app }, "ports": [{ "port": 80, "targetPort": 8080 }] });
+    if one_in(2) {
+        spec["type"] = json!("LoadBalancer");
+        spec["externalTrafficPolicy"] = json!(if one_in(4) { "Cluster" } else { "Local" });
+    }
     json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": { "name": format!("{app}-{}", below(3)), "namespace": namespace },
-        "spec": { "selector": { "app": app }, "ports": [{ "port": 80, "targetPort": 8080 }] },
+        "spec": spec,
     })
 }
 

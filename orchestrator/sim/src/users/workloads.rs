@@ -17,7 +17,7 @@ use crate::ledger::Violation;
 use crate::runtime::{Sleep, spawn_in};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-const HERE: &str = "default";
+pub(super) const HERE: &str = "default";
 /// Longer than the driver backs off, and than a CronJob overlooks that the clock was set.
 const CALMING: Duration = Duration::from_secs(70);
 
@@ -51,12 +51,12 @@ impl Users {
         }
     }
 
-    async fn change(&self, resource: GroupResource, spec: Value) {
+    pub(super) async fn change(&self, resource: GroupResource, spec: Value) {
         let Some((key, _)) = self.some(&resource, HERE) else { return };
         self.access.call(Request::Patch { key, part: None, patch: json!({"spec": spec}) }).await;
     }
 
-    async fn end(&self, resource: GroupResource, propagation: Propagation) {
+    pub(super) async fn end(&self, resource: GroupResource, propagation: Propagation) {
         let Some((key, _)) = self.some(&resource, HERE) else { return };
         let propagation = Some(propagation);
         self.access
@@ -122,19 +122,19 @@ impl Users {
     }
 }
 
-fn name(kind: &str) -> String {
+pub(super) fn name(kind: &str) -> String {
     format!("{kind}-{}", either("a", "b"))
 }
 
-fn either<T>(one: T, other: T) -> T {
+pub(super) fn either<T>(one: T, other: T) -> T {
     if one_in(2) { one } else { other }
 }
 
-fn object(version: &str, kind: &str, name: &str, spec: &Value) -> Value {
+pub(super) fn object(version: &str, kind: &str, name: &str, spec: &Value) -> Value {
     json!({"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": HERE}, "spec": spec})
 }
 
-fn pod_spec(restart: &str) -> Value {
+pub(super) fn pod_spec(restart: &str) -> Value {
     let mut spec = draw::pod_spec(restart);
     // Whatever users leave behind fits on any node.
     spec["containers"][0]["resources"]["requests"]["cpu"] = json!("100m");
@@ -146,7 +146,7 @@ fn pod_spec(restart: &str) -> Value {
     spec
 }
 
-fn lasting(name: &str) -> Value {
+pub(super) fn lasting(name: &str) -> Value {
     json!({
         "selector": {"matchLabels": {"app": name}}, "revisionHistoryLimit": below(3),
         "template": {"metadata": {"labels": {"app": name}}, "spec": pod_spec("Always")},

@@ -212,6 +212,7 @@ fn compare<T: DeepMerge + Serialize + DeserializeOwned>(kind: &Kind, different: 
 
 /// k8s-openapi also merges lists that are maps or sets for server-side apply alone; a strategic patch replaces those.
 const APPLY_ONLY: &[&str] = &[
+    "CSIDriverSpec.volumeLifecycleModes",
     "CertificateSigningRequestStatus.conditions",
     "CustomResourceDefinitionStatus.conditions",
     "NodePodPreemptionPolicy.disableResizePreemption",
@@ -225,6 +226,7 @@ const APPLY_ONLY: &[&str] = &[
     "UncountedTerminatedPods.succeeded",
     "ValidatingAdmissionPolicyBindingSpec.validationActions",
     "ValidatingAdmissionPolicyStatus.conditions",
+    "VolumeHealthStatus.healthConditions",
     "VolumeMount.bindMountOptions",
 ];
 

@@ -9,8 +9,6 @@
 //! - A field that this server does not know has a number and no name: it stands under its number, where [`super::check`] finds it,
 //!   unless it is empty. Newer clients write the zeros of fields that they do not use.
 
-mod wire;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -19,8 +17,8 @@ use serde_json::{Map, Value};
 use super::tree::{Field, Other, Shape, Tree, Type};
 use super::{Schema, structural, weight};
 use crate::kind::Kind;
+use crate::protobuf::{self, Fields, Raw, Truncated};
 use crate::time;
-use wire::{Fields, Raw, Truncated};
 
 /// What every body begins with.
 const MAGIC: &[u8] = b"k8s\0";
@@ -211,7 +209,7 @@ impl<'t> Reader<'t> {
                 let Value::Array(list) = list else { return Ok(()) };
                 match (&**shape, raw) {
                     (Shape::Int32 | Shape::Int64, Raw::Bytes(packed)) => {
-                        for number in wire::packed(packed) {
+                        for number in protobuf::packed(packed) {
                             self.weigh(weight::ITEM_BYTES)?;
                             list.push(number?.cast_signed().into());
                         }

@@ -2,6 +2,7 @@ mod changes;
 mod content;
 mod projections;
 mod resolvers;
+mod storage;
 mod workloads;
 
 use proptest::prelude::*;

@@ -70,6 +70,9 @@ fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
             _ if message.starts_with("Waiting for other pods") => {
                 Finding::waiting(Reason::NoRoom, quote(message))
             }
+            _ if message.starts_with("Waiting for its volumes") => {
+                Finding::waiting(Reason::Starting, quote(message))
+            }
             _ if message.starts_with("no nodes") => {
                 Finding::new(Reason::NoRoom, "there are no nodes", "Add a machine")
             }
@@ -82,7 +85,8 @@ fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
     };
     let parts = list.trim_end_matches('.').split(", ");
     let parts: Vec<&str> = parts.map(|it| it.split_once(' ').map_or(it, |it| it.1)).collect();
-    let mut finding = closest(pod, &parts).unwrap_or_else(|| closed(pod, &parts));
+    let mut finding =
+        closest(pod, &parts).or_else(|| by_volumes(&parts)).unwrap_or_else(|| closed(pod, &parts));
     if parts.len() > 1 || finding.reason == Reason::NotScheduled {
         finding.because += &format!(" ({})", quote(list));
     }
@@ -128,6 +132,70 @@ fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
         format!("no node is left by the rules of {rule}"),
         next,
     ))
+}
+
+/// What its volumes have against nodes that are open to the pod.
+fn by_volumes(parts: &[&str]) -> Option<Finding> {
+    let elsewhere = "Bring that node back, or open it for the pod; to begin anew without the bytes, delete claim and pod";
+    let causes = [
+        (
+            "enough free storage",
+            Reason::NoRoom,
+            "no node has room for its volume",
+            "Ask for a smaller claim, delete others, or add a disk",
+        ),
+        (
+            "max volume count",
+            Reason::NoRoom,
+            "the nodes have as many volumes as their driver allows",
+            "End other pods, or add a machine",
+        ),
+        (
+            "available persistent volumes",
+            Reason::NoVolumeMatches,
+            "no node reaches a free volume that will do",
+            "Make a PersistentVolume of the claim's class",
+        ),
+        (
+            "ReadWriteOncePod",
+            Reason::VolumeBusy,
+            "another pod has its ReadWriteOncePod claim",
+            "End that pod, or run one replica",
+        ),
+        (
+            "ReadWriteOnce volume",
+            Reason::VolumeBusy,
+            "another node has its ReadWriteOnce volume",
+            super::RELEASE,
+        ),
+        (
+            "allowedTopologies",
+            Reason::NoNodeMatches,
+            "no node is where the class of its claim allows",
+            "Label a node so, or use another class",
+        ),
+        (
+            "CSI driver",
+            Reason::NoNodeMatches,
+            "no node has the driver of its volume",
+            "See that the driver's DaemonSet runs",
+        ),
+        (
+            "volume node affinity",
+            Reason::NoNodeMatches,
+            "its volume is on a node that does not take it",
+            elsewhere,
+        ),
+        (
+            "is being made for",
+            Reason::NoNodeMatches,
+            "its volume is being made on a node that does not take it",
+            elsewhere,
+        ),
+    ];
+    let (_, reason, because, next) =
+        causes.into_iter().find(|it| parts.iter().any(|part| part.contains(it.0)))?;
+    Some(Finding::new(reason, because, next))
 }
 
 /// No node is open to the pod. Taints are looked at before selectors, so the message also has those of nodes that the pod does not want.

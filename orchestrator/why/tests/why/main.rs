@@ -1,6 +1,8 @@
 //! Faults as the cluster writes them down, and what is said of them. That it does write so, the campaign `troubles` shows.
 
+mod balancers;
 mod budget;
+mod claims;
 mod cluster;
 mod pods;
 mod workloads;

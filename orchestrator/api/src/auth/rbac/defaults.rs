@@ -3,14 +3,16 @@
 //! A new version may have more rules than the one before. So they are looked at whenever somebody begins to lead ([`reconcile`]): what
 //! is missing is added, what an administrator has added stays, and who wants an object left alone says so in its annotation
 //! `rbac.authorization.kubernetes.io/autoupdate: "false"`. Roles for parts of Kubernetes that are no programs of their own here
-//! (its controllers, its kubelet) are left out.
+//! (its controllers, its kubelet) are left out, but for those that a cloud's controller-manager counts on.
+
+mod cloud;
 
 use podium_store::View;
 use podium_types::k8s::api::rbac::v1::ClusterRole;
 use podium_types::kind::resources;
 use podium_types::kinds::rbac::cluster_role::gather;
 use podium_types::kinds::rbac::rule::{self, PolicyRule};
-use podium_types::{ObjectKey, Propagation, Step, namespace, object};
+use podium_types::{ObjectKey, Propagation, Step, gateway, namespace, object};
 use serde_json::{Value, json};
 
 use super::SERVICE_ACCOUNTS;
@@ -41,7 +43,10 @@ pub fn objects() -> Vec<(ObjectKey, Value)> {
     }
     let roles = roles.into_iter().map(|role| (resources::CLUSTER_ROLES, role));
     let bindings = bindings().into_iter().map(|it| (resources::CLUSTER_ROLE_BINDINGS, it));
-    let all = roles.chain(bindings).chain([(resources::ROLES, authentication_reader())]);
+    let all = roles
+        .chain(bindings)
+        .chain(cloud::objects())
+        .chain([(resources::ROLES, authentication_reader())]);
     all.map(|(resource, object)| (object::key_of(resource, &object), object)).collect()
 }
 
@@ -233,6 +238,7 @@ fn cluster_roles() -> Vec<Value> {
     ];
     roles.extend(signers.map(approver));
     roles.extend(for_programs());
+    roles.extend(for_sidecars());
     roles
 }
 
@@ -314,6 +320,30 @@ fn for_programs() -> [Value; 6] {
     ]
 }
 
+/// What the sidecars of drivers ask for whose manifests bring no roles of their own.
+fn for_sidecars() -> [Value; 2] {
+    let change = &["get", "list", "patch", "update", "watch"];
+    let events = || on(&["create", "get", "list", "patch", "update", "watch"], "", &["events"]);
+    let attacher = vec![
+        events(),
+        on(change, "", &["persistentvolumes"]),
+        on(READ, "", &["nodes"]),
+        on(READ, "storage.k8s.io", &["csinodes"]),
+        on(change, "storage.k8s.io", &["volumeattachments", "volumeattachments/status"]),
+    ];
+    let provisioner = vec![
+        events(),
+        on(&["create", "delete", "get", "list", "patch", "watch"], "", &["persistentvolumes"]),
+        on(change, "", &["persistentvolumeclaims"]),
+        on(READ, "", &["nodes"]),
+        on(READ, "storage.k8s.io", &["csinodes", "storageclasses", "volumeattachments"]),
+    ];
+    [
+        role("system:csi-external-attacher", attacher),
+        role("system:csi-external-provisioner", provisioner),
+    ]
+}
+
 /// Beyond what an editor may: to let others into the namespace.
 fn for_admin() -> Vec<Value> {
     vec![
@@ -363,7 +393,10 @@ fn for_edit() -> Vec<Value> {
         on(WRITE, "autoscaling", &["horizontalpodautoscalers"]),
         on(WRITE, "batch", &["cronjobs", "jobs"]),
         on(WRITE, "networking.k8s.io", &["ingresses", "networkpolicies"]),
+        // Gateways open ports of all nodes, so they are for the cluster's administrators to give away.
+        on(WRITE, gateway::GROUP, &["grpcroutes", "httproutes", "referencegrants", "tlsroutes"]),
         on(WRITE, "policy", &["poddisruptionbudgets"]),
+        on(WRITE, "snapshot.storage.k8s.io", &["volumesnapshots"]),
         on(ALL, "coordination.k8s.io", &["leases"]),
     ]
 }
@@ -418,9 +451,15 @@ fn for_view() -> Vec<Value> {
         on(READ, "autoscaling", &["horizontalpodautoscalers", "horizontalpodautoscalers/status"]),
         on(READ, "batch", &["cronjobs", "cronjobs/status", "jobs", "jobs/status"]),
         on(READ, "discovery.k8s.io", &["endpointslices"]),
+        on(
+            READ,
+            gateway::GROUP,
+            &["gateways", "grpcroutes", "httproutes", "referencegrants", "tlsroutes"],
+        ),
         on(READ, "metrics.k8s.io", &["pods"]),
         on(READ, "networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"]),
         on(READ, "podium.dev", &["troubles"]),
+        on(READ, "snapshot.storage.k8s.io", &["volumesnapshots"]),
         on(READ, "policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"]),
     ]
 }
@@ -435,15 +474,20 @@ fn authentication_reader() -> Value {
     role
 }
 
+/// Gives the role of this name.
+fn binding(name: &str, subjects: Vec<Value>) -> Value {
+    let mut binding = role(name, Vec::new());
+    object::map_of(&mut binding).remove("rules");
+    binding["kind"] = json!("ClusterRoleBinding");
+    binding["roleRef"] = json!({"apiGroup": GROUP, "kind": "ClusterRole", "name": name});
+    binding["subjects"] = subjects.into();
+    binding
+}
+
 fn bindings() -> Vec<Value> {
     let bind = |(name, groups): (&str, &[&str])| {
         let subject = |group: &&str| json!({"kind": "Group", "apiGroup": GROUP, "name": group});
-        let mut binding = role(name, Vec::new());
-        object::map_of(&mut binding).remove("rules");
-        binding["kind"] = json!("ClusterRoleBinding");
-        binding["roleRef"] = json!({"apiGroup": GROUP, "kind": "ClusterRole", "name": name});
-        binding["subjects"] = groups.iter().map(subject).collect();
-        binding
+        binding(name, groups.iter().map(subject).collect())
     };
     let all: [(&str, &[&str]); 7] = [
         ("cluster-admin", &[MASTERS]),

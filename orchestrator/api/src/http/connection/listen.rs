@@ -120,7 +120,7 @@ pub async fn serve(
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, remote)) => {
-                let arrival = server.clients.arrive(remote.ip());
+                let arrival = server.clients.arrive(remote.ip().to_canonical());
                 connections.spawn(enter(Arc::clone(&door), stream, arrival));
             }
             Err(error) => make_room(&server.clients, &error, &mut complained).await,

@@ -209,6 +209,7 @@ fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
         | Action::MachineLog
         | Action::MachineReport
         | Action::MachineAudit
+        | Action::MachineDrops
         | Action::MachineImage
         | Action::MachineContainerImages
         | Action::MachineConfig

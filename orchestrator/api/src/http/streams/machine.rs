@@ -67,6 +67,7 @@ impl Server {
             }
             Some(Action::MachineConfig) if method == Method::GET => Order::ShowConfig,
             Some(Action::MachineConfig) => Order::KeepConfig { digest: needed(context, "digest")? },
+            Some(Action::MachineDrops) => Order::ShowDrops,
             Some(Action::MachineReset) => Order::Reset { what: needed(context, "what")? },
             _ => return self.machine_log(context, &path.name).await,
         };

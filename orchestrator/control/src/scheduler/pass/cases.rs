@@ -157,6 +157,7 @@ impl<'a> Pass<'a> {
             Some((group.score(candidates, node)? + score::of_points(*points), Reverse(node), name))
         });
         let Some((_, Reverse(node), name)) = scores.max() else { return self.forget(pod) };
+        let may_delegate = may_delegate && group.volumes.are_ready();
         let mut binders = group.profile.extenders(&pod.spec).map(|(_, it)| it);
         if let Some(binder) = binders.find(|it| may_delegate && !it.bind_verb.is_empty()) {
             let task = Task::Bind { extender: Box::new(binder.clone()), node: Arc::clone(name) };

@@ -4,14 +4,14 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::controller_revision::REVISION;
-use crate::defaults::{absent, text as text_or};
-use crate::kinds::core::pod;
+use crate::defaults::{absent, each, text as text_or};
+use crate::kinds::core::{persistent_volume_claim as claim, pod};
 use crate::object::{self, at, child_mut, map_of};
 use crate::resource::{Definition, Rules};
 use crate::schema::{Mark, by};
 use crate::switches::{self, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, items, metadata, text};
 use crate::{GroupResource, names, workload};
 
 /// `statefulsets.apps`
@@ -24,6 +24,7 @@ pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 const MERGE: &[Mark] = &[("StatefulSetStatus", "conditions", by("type"))];
 const RETENTION: &str = "persistentVolumeClaimRetentionPolicy";
+const CLAIMS: &str = "volumeClaimTemplates";
 const OCCASIONS: [&str; 2] = ["whenDeleted", "whenScaled"];
 
 pub(in crate::kinds) fn definition() -> Definition {
@@ -57,6 +58,12 @@ impl Rules for StatefulSet {
             absent(rolling, "maxUnavailable", 1);
         }
         pod::template_defaults(child_mut(spec, "template"));
+        for template in each(spec, CLAIMS) {
+            template.insert("apiVersion".to_owned(), json!("v1"));
+            template.insert("kind".to_owned(), json!("PersistentVolumeClaim"));
+            template.insert("status".to_owned(), json!({"phase": "Pending"}));
+            claim::spec_defaults(child_mut(template, "spec"));
+        }
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -70,7 +77,7 @@ impl Rules for StatefulSet {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         switches::validate(report, object, &[ROLL_ON_CHANGE]);
-        workload::validate(report, "statefulset", spec);
+        workload::validate(report, "statefulset", &with_claims(spec));
         workload::reserved_labels(report, spec, &[REVISION, POD_NAME, POD_INDEX]);
         let policy = &spec["podManagementPolicy"];
         report.one_of(&path.child("podManagementPolicy"), policy, &["OrderedReady", "Parallel"]);
@@ -80,12 +87,16 @@ impl Rules for StatefulSet {
             let policy = &spec[RETENTION][occasion];
             report.one_of(&path.child(RETENTION).child(occasion), policy, &["Retain", "Delete"]);
         }
-        if !items(spec, "volumeClaimTemplates").is_empty() {
-            report.not_yet(&path.child("volumeClaimTemplates"));
-        }
+        claims(report, &path.child(CLAIMS), items(spec, CLAIMS));
         let Some(old) = old else { return };
         for field in ["selector", "serviceName", "podManagementPolicy"] {
             report.immutable(&path.child(field), &spec[field], &old["spec"][field]);
+        }
+        if items(spec, CLAIMS) != items(&old["spec"], CLAIMS) {
+            report.forbidden(
+                &path.child(CLAIMS),
+                "field is immutable; the claims themselves can grow",
+            );
         }
     }
 
@@ -119,6 +130,35 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
     if workload::is_none(unavailable) {
         report.invalid(&path, unavailable.clone(), "cannot be 0");
     }
+}
+
+fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
+    for (index, template) in templates.iter().enumerate() {
+        let (path, said) = (list.index(index), &template["metadata"]);
+        let marks = path.child("metadata");
+        report.name(&marks.child("name"), &said["name"], names::dns_label);
+        if templates.iter().take(index).any(|it| object::name(it) == object::name(template)) {
+            report.duplicate(&marks.child("name"), object::name(template));
+        }
+        metadata::labels(report, &marks.child("labels"), &said["labels"]);
+        metadata::annotations(report, &marks.child("annotations"), said);
+        claim::validate_spec(report, &path.child("spec"), &template["spec"]);
+    }
+}
+
+/// The spec with the volumes that its pods get for their claims: containers name them too.
+fn with_claims(spec: &Value) -> Value {
+    let names = || items(spec, CLAIMS).iter().map(object::name).filter(|it| !it.is_empty());
+    let mut whole = spec.clone();
+    if names().next().is_some() {
+        let own = items(&spec["template"]["spec"], "volumes").iter();
+        let own = own.filter(|volume| names().all(|name| volume["name"] != name)).cloned();
+        let claimed =
+            names().map(|it| json!({"name": it, "persistentVolumeClaim": {"claimName": it}}));
+        let pod = child_mut(child_mut(map_of(&mut whole), "template"), "spec");
+        pod.insert("volumes".to_owned(), own.chain(claimed).collect());
+    }
+    whole
 }
 
 /// Pods are called `NAME-ORDINAL.SERVICE`.

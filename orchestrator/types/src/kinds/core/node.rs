@@ -18,6 +18,9 @@ use crate::validation::{Path, Report, items, metadata, range, text};
 /// `nodes`
 pub const RESOURCE: GroupResource = GroupResource::new("", "nodes");
 
+/// The label, with the value `true`, of a machine that reaches the others and cannot be reached by them.
+pub const BEHIND_NAT: &str = "podium.dev/behind-nat";
+
 const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const MERGE: &[Mark] = &[
@@ -35,6 +38,12 @@ pub(in crate::kinds) fn definition() -> Definition {
             .short(&["no"])
             .selectable(vec![Field::flag("spec.unschedulable")])
     }
+}
+
+/// Whether it has the label [`BEHIND_NAT`].
+#[must_use]
+pub fn is_behind_nat(node: &k8s_openapi::api::core::v1::Node) -> bool {
+    node.metadata.labels.as_ref().and_then(|it| it.get(BEHIND_NAT)).is_some_and(|it| it == "true")
 }
 
 struct Node;
@@ -105,7 +114,10 @@ fn immutable(report: &mut Report, new: &Value, old: &Value) {
     for field in ["podCIDRs", "podCIDR", "providerID"] {
         let (new, old) = (at(new, &["spec", field]), at(old, &["spec", field]));
         let set = !old.is_null() && old != "" && old.as_array().is_none_or(|list| !list.is_empty());
-        if set && new != old {
+        // A cluster may get its second family while it runs.
+        let gains = matches!((new.as_array(), old.as_array()),
+            (Some(new), Some(old)) if new.len() == 2 && new.starts_with(old));
+        if set && new != old && !gains {
             let detail = format!("node updates may not change {field} except from \"\" to valid");
             report.forbidden(&spec.child(field), &detail);
         }

@@ -22,6 +22,9 @@ use crate::table::{AGE, Column, NAME, string};
 use crate::validation::{Path, Report};
 
 pub(crate) use defaults::template as template_defaults;
+pub(crate) use validation::{
+    host_path as validate_host_path, node_selector as validate_node_selector,
+};
 pub(crate) use validation::{template as validate_template, tolerations as validate_tolerations};
 
 /// `pods`

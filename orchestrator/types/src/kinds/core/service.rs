@@ -3,6 +3,8 @@
 mod allocated;
 mod cells;
 mod defaults;
+mod external;
+mod families;
 mod validation;
 
 use jiff::Timestamp;
@@ -17,6 +19,7 @@ use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, string};
 use crate::validation::Report;
 
+pub use external::{SOURCE_RANGES, needs_health_port, source_range};
 pub(crate) use validation::port_or_name;
 
 /// `services`
@@ -42,6 +45,7 @@ struct Service;
 impl Rules for Service {
     fn set_defaults(&self, object: &mut Value) {
         defaults::service(object);
+        external::default_modes(object);
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -50,6 +54,12 @@ impl Rules for Service {
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         allocated::keep_allocated(new, old);
+        external::follow_type(new, old);
+    }
+
+    /// A cloud's controller sets and removes its finalizer by this way.
+    fn metadata_of_status(&self) -> &'static [&'static str] {
+        &["finalizers"]
     }
 
     fn name_reasons(&self, name: &str) -> Vec<String> {
@@ -58,9 +68,15 @@ impl Rules for Service {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         validation::service(report, object);
+        external::validate(report, object, old);
+        families::validate(report, object, old);
         if let Some(old) = old {
             validation::update(report, object, old);
         }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        external::validate_status(report, object);
     }
 
     fn columns(&self) -> Vec<Column> {

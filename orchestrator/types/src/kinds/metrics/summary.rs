@@ -53,6 +53,26 @@ parts! {
         pub containers: Vec<ContainerStats>,
         #[serde(rename = "ephemeral-storage")]
         pub ephemeral_storage: Disk,
+        /// Those of claims and of drivers.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub volume: Vec<VolumeStats>,
+    }
+
+    pub struct VolumeStats {
+        /// In the pod's spec.
+        pub name: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub pvc_ref: Option<ClaimReference>,
+        #[serde(flatten)]
+        pub disk: Disk,
+        pub inodes: u64,
+        pub inodes_used: u64,
+        pub inodes_free: u64,
+    }
+
+    pub struct ClaimReference {
+        pub name: String,
+        pub namespace: String,
     }
 
     pub struct PodReference {

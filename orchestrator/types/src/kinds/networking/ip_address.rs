@@ -26,14 +26,15 @@ pub(in crate::kinds) fn definition() -> Definition {
     }
 }
 
-/// The object that says that a Service has an IPv4 address.
+/// The object that says that a Service has an address.
 #[must_use]
 pub fn of_service(address: &str, namespace: &str, service: &str) -> Value {
+    let family = if address.contains(':') { "IPv6" } else { "IPv4" };
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
         "metadata": {
             "name": address,
-            "labels": {"ipaddress.kubernetes.io/ip-family": "IPv4", MANAGED_BY: ALLOCATOR},
+            "labels": {"ipaddress.kubernetes.io/ip-family": family, MANAGED_BY: ALLOCATOR},
         },
         "spec": {"parentRef": {"resource": "services", "namespace": namespace, "name": service}},
     })

@@ -1,11 +1,15 @@
 //! ServiceCIDR: a range that Services get their addresses from. The one called `kubernetes` is the machine config's; others can be
 //! added. One that is deleted gives no more addresses, and goes when nobody needs it: so its finalizer is there from the start.
+//!
+//! The first one of IPv6 gives the cluster that family: it says by [`POD_CIDR`] which addresses pods get.
+
+use std::net::IpAddr;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::cidr::Cidr;
+use crate::cidr::{Cidr, LONGEST_TWIN_PREFIX};
 use crate::object::{self, list_at, map_of};
 use crate::resource::{Definition, Rules, Scope, Subresource};
 use crate::schema::{Mark, by};
@@ -19,6 +23,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ser
 pub const DEFAULT: &str = "kubernetes";
 /// What is taken away when no address of the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
+/// The annotation with the IPv6 range of pods, in which each has the [`Cidr::twin`] of its IPv4 address. One ServiceCIDR has it, for good.
+pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
 const MERGE: &[Mark] = &[("ServiceCIDRStatus", "conditions", by("type"))];
 
@@ -37,6 +43,19 @@ pub fn ranges(object: &Value) -> impl Iterator<Item = Cidr> {
     texts.filter_map(|text| text.parse().ok())
 }
 
+/// The IPv6 range of pods, if this object says it.
+#[must_use]
+pub fn pod_range(object: &Value) -> Option<Cidr> {
+    pod_range_of(object::annotation(object, POD_CIDR)?)
+}
+
+/// The range that a value of [`POD_CIDR`] means.
+#[must_use]
+pub fn pod_range_of(text: &str) -> Option<Cidr> {
+    let range = text.parse::<Cidr>().ok()?;
+    (range.is_ipv6() && range.prefix() <= LONGEST_TWIN_PREFIX).then_some(range)
+}
+
 struct ServiceCidr;
 
 impl Rules for ServiceCidr {
@@ -52,6 +71,7 @@ impl Rules for ServiceCidr {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        pods(report, object, old);
         let root = Path::Root;
         let path = root.child("spec");
         let path = path.child("cidrs");
@@ -67,7 +87,8 @@ impl Rules for ServiceCidr {
         for (index, text) in cidrs.iter().filter_map(Value::as_str).enumerate() {
             range(report, &path.index(index), text);
         }
-        if cidrs.len() > 1 && ranges(object).count() == cidrs.len() {
+        let of_ipv6 = ranges(object).filter(|range| range.is_ipv6()).count();
+        if of_ipv6 > 1 || ranges(object).count() - of_ipv6 > 1 {
             let why = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
             report.invalid(&path, cidrs.to_vec(), why);
         }
@@ -84,19 +105,45 @@ impl Rules for ServiceCidr {
     }
 }
 
+fn pods(report: &mut Report, object: &Value, old: Option<&Value>) {
+    let path = Path::Root.child("metadata");
+    let path = path.child("annotations");
+    let path = path.key(POD_CIDR);
+    let text = object::annotation(object, POD_CIDR);
+    if let Some(old) = old {
+        report.immutable(&path, &text.into(), &object::annotation(old, POD_CIDR).into());
+        return;
+    }
+    let Some(text) = text else { return };
+    if pod_range_of(text).is_none() {
+        let why =
+            "must be a range of IPv6 with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
+        report.invalid(&path, text, why);
+    } else if !ranges(object).any(Cidr::is_ipv6) {
+        report.forbidden(&path, "needs a range of IPv6 in spec.cidrs");
+    } else {
+        range(report, &path, text);
+    }
+}
+
 fn range(report: &mut Report, path: &Path<'_>, text: &str) {
-    let is_v6 = text.split_once('/').is_some_and(|(address, prefix)| {
-        address.parse::<std::net::Ipv6Addr>().is_ok() && prefix.parse::<u8>().is_ok()
-    });
     match text.parse::<Cidr>() {
+        Ok(cidr) if is_special(cidr) => {
+            report.invalid(path, text, "must be of global or unique local addresses");
+        }
         Ok(cidr) if cidr.to_string() == text => {}
         Ok(cidr) => {
             report.invalid(path, text, &format!("must be in canonical form (\"{cidr}\")"));
         }
-        Err(_) if is_v6 => report.not_yet(path),
         Err(_) => {
             let why = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64), of at least 4 addresses";
             report.invalid(path, text, why);
         }
     }
+}
+
+/// Whether a range of IPv6 reaches beyond 2000::/3 and fc00::/7, to where loopback, links and multicast are (RFC 4291).
+fn is_special(range: Cidr) -> bool {
+    let block = |first: u16, prefix| Cidr::new(IpAddr::from([first, 0, 0, 0, 0, 0, 0, 0]), prefix);
+    range.is_ipv6() && !block(0x2000, 3).holds(range) && !block(0xfc00, 7).holds(range)
 }

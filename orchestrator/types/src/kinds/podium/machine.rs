@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::allotment::Room;
 use super::os::{OsOrder, OsStatus};
 use crate::GroupResource;
 use crate::object::{at, bool_at, i64_at, list_at, str_at};
@@ -48,6 +49,7 @@ fn subresources() -> Vec<Subresource> {
             &[Verb::Create, Verb::Delete, Verb::Get],
             Action::MachineContainerImages,
         ),
+        part("drops", &[Verb::Get], Action::MachineDrops),
         part("image", &[Verb::Create], Action::MachineImage),
         part("log", &[Verb::Get], Action::MachineLog),
         part("report", &[Verb::Get], Action::MachineReport),
@@ -151,6 +153,9 @@ pub struct MachineSpec {
     /// `address:port` at which its overlay link receives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// The largest packet that passes between it and other machines, in bytes, while that is less than its link claims.
+    #[serde(skip_serializing_if = "Option::is_none", rename = "pathMTU")]
+    pub path_mtu: Option<i32>,
     /// The ranges of pod addresses that are on this machine.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "podCIDRs")]
     pub pod_cidrs: Vec<String>,
@@ -240,6 +245,9 @@ pub struct MachineStatus {
     /// What its slots hold, and how far it is with what it should run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub os: Option<OsStatus>,
+    /// What is left for new volumes of the class `local`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub room: Vec<Room>,
     /// `Ready` and others.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,

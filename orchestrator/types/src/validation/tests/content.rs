@@ -186,14 +186,7 @@ fn what_podium_does_not_do_yet_is_refused_by_name() {
         pod(json!({"containers": [{"name": "c", "image": "i"}], field: value}))
     };
     let cases = [
-        (
-            with("volumes", json!([{"name": "v", "nfs": {"server": "s", "path": "/"}}])),
-            "spec.volumes[0].nfs",
-        ),
-        (
-            with("volumes", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "x"}}])),
-            "spec.volumes[0].persistentVolumeClaim",
-        ),
+        (with("volumes", json!([{"name": "v", "fc": {"lun": 1}}])), "spec.volumes[0].fc"),
         (
             container(json!({"restartPolicy": "Never", "restartPolicyRules": [
                 {"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [1]}},
@@ -211,9 +204,7 @@ fn what_podium_does_not_do_yet_is_refused_by_name() {
             "spec.containers[0].securityContext.seLinuxOptions",
         ),
         (
-            container(
-                json!({"ports": [{"containerPort": 80, "hostPort": 8080, "hostIP": "127.0.0.1"}]}),
-            ),
+            container(json!({"ports": [{"containerPort": 80, "hostPort": 8080, "hostIP": "::1"}]})),
             "spec.containers[0].ports[0].hostIP",
         ),
     ];
@@ -230,23 +221,6 @@ fn options_of_selinux_that_name_nothing_ask_for_nothing() {
     for options in [json!({}), json!({"level": "", "role": "", "type": "", "user": ""})] {
         let object = container(json!({"securityContext": {"seLinuxOptions": options}}));
         assert_eq!(refused(of("Pod"), object), Vec::<String>::new());
-    }
-}
-
-#[test]
-fn ways_to_a_service_that_the_nodes_do_not_have_are_refused_by_name() {
-    let cases = [
-        (
-            json!({"type": "LoadBalancer", "healthCheckNodePort": 30000, "ports": [{"port": 1}]}),
-            "spec.healthCheckNodePort",
-        ),
-        (json!({"sessionAffinity": "ClientIP", "ports": [{"port": 1}]}), "spec.sessionAffinity"),
-        (json!({"externalIPs": ["192.0.2.1"], "ports": [{"port": 1}]}), "spec.externalIPs"),
-        (json!({"ipFamilies": ["IPv6"], "ports": [{"port": 1}]}), "spec.ipFamilies"),
-    ];
-    for (spec, field) in cases {
-        let lines = refused(of("Service"), service(spec));
-        assert_eq!(lines, [format!("{field}: Forbidden: not supported by Podium yet")]);
     }
 }
 

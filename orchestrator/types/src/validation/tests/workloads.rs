@@ -32,7 +32,8 @@ fn what_a_workload_cannot_be_is_named() {
         (
             "StatefulSet",
             deployment(json!({"volumeClaimTemplates": [{}]})),
-            "spec.volumeClaimTemplates",
+            "spec.volumeClaimTemplates[0].metadata.name spec.volumeClaimTemplates[0].spec.accessModes \
+             spec.volumeClaimTemplates[0].spec.resources[storage]",
         ),
         ("StatefulSet", deployment(json!({"serviceName": "A"})), "spec.serviceName"),
         (

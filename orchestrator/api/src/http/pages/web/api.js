@@ -208,7 +208,7 @@ class Poll extends Source {
     if (this.lostAt) for (const source of sources.values()) if (source instanceof Feed) source.stop();
     this.answered();
     session.changed();
-    return this.once ? Infinity : this.isBehind ? this.soon : Math.min(Math.max(10000, this.took * 20), 60000);
+    return this.isBehind ? this.soon : Math.min(Math.max(10000, this.took * 20), 60000);
   }
 
   get soon() {

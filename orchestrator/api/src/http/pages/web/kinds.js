@@ -21,7 +21,6 @@ const images = (template) => template?.spec?.containers?.map((it) => it.image) ?
 export const quantity = (text = '') => parseFloat(text) * (UNITS[text.match(/[a-z]*$/i)[0]] ?? 1);
 
 export const namespaces = () => watched('/api/v1/namespaces', () => ({}));
-export const hasClaims = () => polled('/api/v1', { once: true }).value?.resources.some((it) => it.name === 'persistentvolumeclaims');
 export const troubles = (namespace) => polled(path(PODIUM, namespace, 'troubles'), { followsChanges: true });
 export const trouble = (kind, namespace, name) =>
   polled(path(PODIUM, namespace, `troubles/${encodeURIComponent(`${kind.toLowerCase()}.${name}`)}`), { followsChanges: true });
@@ -42,8 +41,9 @@ export const pod = (namespace, name) =>
   }));
 
 export const claims = (namespace) =>
-  watched(path('/api/v1', namespace, 'persistentvolumeclaims'), ({ spec, status = {} }) => ({
-    tone: { Bound: 'fine', Lost: 'critical' }[status.phase] ?? 'waiting', state: status.phase ?? 'Pending',
+  watched(path('/api/v1', namespace, 'persistentvolumeclaims'), ({ metadata, spec, status = {} }) => ({
+    tone: (!metadata.deletionTimestamp && { Bound: 'fine', Lost: 'critical' }[status.phase]) || 'waiting',
+    state: metadata.deletionTimestamp ? 'Terminating' : status.phase ?? 'Pending',
     size: status.capacity?.storage ?? spec.resources?.requests?.storage, volume: spec.volumeName, class: spec.storageClassName,
   }));
 

@@ -122,7 +122,7 @@ function frame() {
   kinds.events(namespace, 'Warning');
   kinds.upgrades();
   for (const kind of lists.LONG_LIVED) kinds.workloads(kind, namespace);
-  const hidden = { machines: machines.refusal, volumes: !kinds.hasClaims() };
+  const hidden = { machines: machines.refusal };
   const [wrong, lost] = [lists.wrong(troubles).length, lostAt()];
   const tab = ([key, [name]]) => !hidden[key] && h('a', { href: `#/${key}`, 'aria-current': name === label && 'page' },
     name, !key && wrong > 0 && h('b.number', wrong, h('span.unseen', ' wrong')));

@@ -28,7 +28,7 @@ use super::Called;
 const PORT: &str = "10250";
 /// What stands under `logs/`.
 const LOG: &str = "machine.log";
-const SERVED: &str = "/containerLogs/NAMESPACE/POD/CONTAINER, /healthz, /logs/, /metrics, /metrics/cadvisor, /metrics/dns, /metrics/node, /metrics/resource, /pods and /stats/summary";
+const SERVED: &str = "/containerLogs/NAMESPACE/POD/CONTAINER, /healthz, /logs/, /metrics, /metrics/cadvisor, /metrics/dns, /metrics/gateway, /metrics/node, /metrics/resource, /pods and /stats/summary";
 
 /// Refuses other ports than that of a node's agent.
 pub(super) fn check_port(called: &Called<'_>) -> Result<(), Status> {
@@ -46,6 +46,7 @@ fn page(path: &str) -> Option<MetricsPage> {
         "/metrics/cadvisor" => Some(MetricsPage::Containers),
         "/metrics/node" => Some(MetricsPage::Machine),
         "/metrics/dns" => Some(MetricsPage::Names),
+        "/metrics/gateway" => Some(MetricsPage::Gateway),
         _ => None,
     }
 }
@@ -104,6 +105,10 @@ impl Server {
                 let page = format!("<pre>\n<a href=\"{LOG}\">{LOG}</a>\n</pre>\n");
                 let html = http::HeaderValue::from_static("text/html; charset=utf-8");
                 Ok(reply::bytes(html, page))
+            }
+            ["logs", "gateway.log"] => {
+                let lines = self.reached_machines()?.metrics(node, MetricsPage::GatewayLog).await?;
+                Ok(reply::text_stream(lines))
             }
             ["logs", LOG] => self.machine_log(context, node).await,
             _ => Err(Status::nothing_there(format!(

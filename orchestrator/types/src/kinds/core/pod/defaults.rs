@@ -148,6 +148,11 @@ fn volume(volume: &mut Map<String, Value>) {
     if let Some(Value::Object(path)) = volume.get_mut("hostPath") {
         absent(path, "type", "");
     }
+    let claim =
+        volume.get_mut("ephemeral").and_then(|it| it.pointer_mut("/volumeClaimTemplate/spec"));
+    if let Some(Value::Object(claim)) = claim {
+        crate::kinds::core::persistent_volume_claim::spec_defaults(claim);
+    }
     if let Some(Value::Object(downward)) = volume.get_mut("downwardAPI") {
         downward_items(downward);
     }

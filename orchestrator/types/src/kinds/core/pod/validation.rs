@@ -1,5 +1,6 @@
 //! Pods, and templates of pods.
 
+mod claims;
 mod container;
 mod environment;
 pub(super) mod ephemeral;
@@ -19,8 +20,9 @@ use crate::names;
 use crate::object::{at, i64_at};
 use crate::validation::{Path, Report, items, metadata, text};
 
-pub(crate) use scheduling::tolerations;
+pub(crate) use scheduling::{node_selector, tolerations};
 pub(super) use update::update;
+pub(crate) use volume::host_path;
 
 const DEADLINE_SECONDS: i64 = i32::MAX as i64;
 const DNS_POLICIES: [&str; 4] = ["ClusterFirst", "ClusterFirstWithHostNet", "Default", "None"];
@@ -42,6 +44,7 @@ pub(crate) fn template(report: &mut Report, path: &Path<'_>, template: &Value) {
 fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let volumes = volume::volumes(report, &path.child("volumes"), spec);
     container::containers(report, path, spec, &volumes);
+    claims::devices(report, path, spec);
     report.one_of(
         &path.child("restartPolicy"),
         &spec["restartPolicy"],

@@ -28,10 +28,14 @@ pub(super) fn keep_allocated(new: &mut Value, old: &Value) {
     }
     let has_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
     if has_ports(&new_kind) && has_ports(&old_kind) {
-        keep_node_ports(spec, object::list_at(old, &["spec", "ports"]));
+        // Who wants none given takes one away by leaving it out.
+        if spec.get("allocateLoadBalancerNodePorts") != Some(&json!(false))
+            || new_kind == "NodePort"
+        {
+            keep_node_ports(spec, object::list_at(old, &["spec", "ports"]));
+        }
     } else if has_ports(&old_kind) {
         drop_old_node_ports(spec, object::list_at(old, &["spec", "ports"]));
-        spec.remove("externalTrafficPolicy");
     }
 }
 

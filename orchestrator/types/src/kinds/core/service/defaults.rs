@@ -1,6 +1,6 @@
 //! Services.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::defaults::{absent, each, text};
 use crate::object::{child_mut, map_of};
@@ -31,8 +31,6 @@ pub(super) fn service(object: &mut Value) {
     }
     if kind != "ExternalName" {
         text(spec, "internalTrafficPolicy", "Cluster");
-        text(spec, "ipFamilyPolicy", "SingleStack");
-        absent(spec, "ipFamilies", json!(["IPv4"]));
     }
 }
 

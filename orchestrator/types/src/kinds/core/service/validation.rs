@@ -41,20 +41,8 @@ pub(super) fn service(report: &mut Report, object: &Value) {
     report.one_of(&path.child("internalTrafficPolicy"), &spec["internalTrafficPolicy"], &policies);
     let families = ["SingleStack", "PreferDualStack", "RequireDualStack"];
     report.one_of(&path.child("ipFamilyPolicy"), &spec["ipFamilyPolicy"], &families);
-    if i64_at(spec, &["healthCheckNodePort"]).unwrap_or_default() != 0 {
-        report.not_yet(&path.child("healthCheckNodePort"));
-    }
-    if spec["sessionAffinity"] == "ClientIP" {
-        report.not_yet(&path.child("sessionAffinity"));
-    }
-    if !items(spec, "externalIPs").is_empty() {
-        report.not_yet(&path.child("externalIPs"));
-    }
-    if spec["ipFamilyPolicy"] == "RequireDualStack"
-        || items(spec, "ipFamilies").iter().any(|family| family != "IPv4")
-    {
-        report.not_yet(&path.child("ipFamilies"));
-    }
+    let near = ["PreferClose", "PreferSameNode", "PreferSameZone"];
+    report.one_of(&path.child("trafficDistribution"), &spec["trafficDistribution"], &near);
 }
 
 fn affinity(report: &mut Report, spec: &Value) {

@@ -3,6 +3,7 @@
 //! A message whose field comes several times is all of them joined, so paths and definitions are written one by one.
 
 use podium_types::openapi::each_definition;
+use podium_types::protobuf::Message;
 use serde_json::{Map, Value};
 
 use super::{each_path, info};
@@ -22,45 +23,21 @@ pub(super) fn document(resources: &Resources) -> Vec<u8> {
     each_definition(resources.all().map(AsRef::as_ref), |name, definition| {
         document.message(9, &Message::of(1, &named(name, &schema(definition))));
     });
-    document.0
+    document.into_bytes()
 }
 
-/// One message, as far as it is written.
-#[derive(Debug, Default)]
-struct Message(Vec<u8>);
-
-impl Message {
-    /// A message that only holds another.
-    fn of(field: u32, inner: &Self) -> Self {
-        let mut message = Self::default();
-        message.message(field, inner);
-        message
-    }
-
-    fn varint(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.0.push(number as u8 | 0x80);
-            number >>= 7;
-        }
-        self.0.push(number as u8);
-    }
-
-    fn number(&mut self, field: u32, number: u64) {
-        self.varint(u64::from(field << 3));
-        self.varint(number);
-    }
-
-    fn bytes(&mut self, field: u32, bytes: &[u8]) {
-        self.varint(u64::from(field << 3 | 2));
-        self.varint(bytes.len() as u64);
-        self.0.extend_from_slice(bytes);
-    }
-
-    fn message(&mut self, field: u32, message: &Self) {
-        self.bytes(field, &message.0);
-    }
-
+/// Values of the document as fields of a message.
+trait Values {
     /// Nothing for what is no text, or an empty one.
+    fn text(&mut self, field: u32, value: &Value);
+    fn texts(&mut self, field: u32, value: &Value);
+    fn flag(&mut self, field: u32, value: &Value);
+    fn double(&mut self, field: u32, value: &Value);
+    /// What begins with `x-`.
+    fn extensions(&mut self, field: u32, object: &Map<String, Value>);
+}
+
+impl Values for Message {
     fn text(&mut self, field: u32, value: &Value) {
         if let Some(text) = value.as_str().filter(|text| !text.is_empty()) {
             self.bytes(field, text.as_bytes());
@@ -81,12 +58,10 @@ impl Message {
 
     fn double(&mut self, field: u32, value: &Value) {
         if let Some(number) = value.as_f64() {
-            self.varint(u64::from(field << 3 | 1));
-            self.0.extend_from_slice(&number.to_le_bytes());
+            self.fixed(field, number.to_bits());
         }
     }
 
-    /// What begins with `x-`.
     fn extensions(&mut self, field: u32, object: &Map<String, Value>) {
         for (name, value) in object.iter().filter(|(name, _)| name.starts_with("x-")) {
             self.message(field, &named(name, &any(value)));
@@ -243,7 +218,7 @@ mod tests {
 
     fn check(message: &Message, expected: &[&[u8]]) {
         let expected = expected.concat().escape_ascii().to_string();
-        assert_eq!(message.0.escape_ascii().to_string(), expected);
+        assert_eq!(message.clone().into_bytes().escape_ascii().to_string(), expected);
     }
 
     #[test]

@@ -109,9 +109,6 @@ fn container(
     resources(report, &path.child("resources"), &item["resources"]);
     security(report, &path.child("securityContext"), &item["securityContext"]);
     restart::policy(report, path, item);
-    if !items(item, "volumeDevices").is_empty() {
-        report.not_yet(&path.child("volumeDevices"));
-    }
 }
 
 fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: bool) {
@@ -150,10 +147,10 @@ fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: 
     }
 }
 
-/// The address of the host from which a port is led to a pod. The kernel leads nothing away from loopback.
+/// The address of the host from which a port is led to a pod. The kernel leads nothing away from IPv6's loopback.
 fn host_address(report: &mut Report, path: &Path<'_>, address: &str) {
     match address.parse::<std::net::IpAddr>() {
-        Ok(address) if address.is_loopback() || address.is_ipv6() => report.not_yet(path),
+        Ok(address) if address.is_loopback() && address.is_ipv6() => report.not_yet(path),
         Err(_) if !address.is_empty() => {
             report.invalid(path, address, "must be a valid IP address");
         }

@@ -53,15 +53,7 @@ pub(super) fn affinity(report: &mut Report, path: &Path<'_>, affinity: &Value) {
     let node = path.child("nodeAffinity");
     let required = at(affinity, &["nodeAffinity", REQUIRED]);
     if !required.is_null() {
-        let path = node.child(REQUIRED);
-        let path = path.child("nodeSelectorTerms");
-        let terms = items(required, "nodeSelectorTerms");
-        if terms.is_empty() {
-            report.required(&path, "must have at least one node selector term");
-        }
-        for (index, term) in terms.iter().enumerate() {
-            node_term(report, &path.index(index), term);
-        }
+        node_selector(report, &node.child(REQUIRED), required);
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
         let path = path.child(kind);
@@ -95,6 +87,17 @@ fn topology_key(report: &mut Report, path: &Path<'_>, term: &Value) {
     match text(term, "topologyKey") {
         "" => report.required(&path.child("topologyKey"), "can not be empty"),
         key => report.reasons(&path.child("topologyKey"), key, names::qualified_name(key)),
+    }
+}
+
+/// The nodes on which a pod or a volume can be.
+pub(crate) fn node_selector(report: &mut Report, path: &Path<'_>, selector: &Value) {
+    let (path, terms) = (path.child("nodeSelectorTerms"), items(selector, "nodeSelectorTerms"));
+    if terms.is_empty() {
+        report.required(&path, "must have at least one node selector term");
+    }
+    for (index, term) in terms.iter().enumerate() {
+        node_term(report, &path.index(index), term);
     }
 }
 

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::environment;
+use super::{claims, environment};
 use crate::kinds::certificates::{cluster_trust_bundle, pod_certificate_request};
+use crate::kinds::core::persistent_volume::validate_nfs;
 use crate::names;
 use crate::quantity;
 use crate::validation::selector::label_selector;
@@ -13,8 +14,19 @@ use crate::validation::token::seconds as token_seconds;
 use crate::validation::{Path, Report, items, signer, text};
 
 /// The sources of volumes that nodes can make.
-const SOURCES: [&str; 7] =
-    ["configMap", "downwardAPI", "emptyDir", "hostPath", "image", "projected", "secret"];
+const SOURCES: [&str; 11] = [
+    "configMap",
+    "csi",
+    "downwardAPI",
+    "emptyDir",
+    "ephemeral",
+    "hostPath",
+    "image",
+    "nfs",
+    "persistentVolumeClaim",
+    "projected",
+    "secret",
+];
 const HOST_PATH_TYPES: [&str; 8] = [
     "",
     "BlockDevice",
@@ -81,15 +93,11 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
                 );
             }
         }
-        "hostPath" => {
-            let folder = text(source, "path");
-            if folder.is_empty() {
-                report.required(&path.child("path"), "");
-            } else if folder.split('/').any(|part| part == "..") {
-                report.invalid(&path.child("path"), folder, "must not contain '..'");
-            }
-            report.one_of(&path.child("type"), &source["type"], &HOST_PATH_TYPES);
-        }
+        "hostPath" => host_path(report, path, source),
+        "persistentVolumeClaim" => claims::named(report, path, source),
+        "ephemeral" => claims::made(report, path, source),
+        "csi" => claims::inline(report, path, source),
+        "nfs" => validate_nfs(report, path, source),
         "image" => {
             if text(source, "reference").is_empty() {
                 report.required(&path.child("reference"), "");
@@ -105,6 +113,17 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
         }
         _ => projected(report, path, source),
     }
+}
+
+/// Something of the machine, as a source of a pod or of a PersistentVolume.
+pub(crate) fn host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
+    let folder = text(source, "path");
+    if folder.is_empty() {
+        report.required(&path.child("path"), "");
+    } else if folder.split('/').any(|part| part == "..") {
+        report.invalid(&path.child("path"), folder, "must not contain '..'");
+    }
+    report.one_of(&path.child("type"), &source["type"], &HOST_PATH_TYPES);
 }
 
 /// Files made of the entries of a ConfigMap or Secret.

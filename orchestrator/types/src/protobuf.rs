@@ -2,11 +2,11 @@
 
 /// The bytes end in the middle of something, or are none of protobuf's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Truncated;
+pub struct Truncated;
 
 /// What a field holds. Its type says how that is meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Raw<'a> {
+pub enum Raw<'a> {
     /// An integer or a bool.
     Number(u64),
     /// The bits of a float.
@@ -16,10 +16,12 @@ pub(super) enum Raw<'a> {
 }
 
 /// The fields of a message, in their order, until the first that cannot be read.
-pub(super) struct Fields<'a>(&'a [u8]);
+pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    pub(super) fn of(message: &'a [u8]) -> Self {
+    /// Those of an encoded message.
+    #[must_use]
+    pub fn of(message: &'a [u8]) -> Self {
         Self(message)
     }
 
@@ -76,7 +78,7 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 /// Numbers of a list that stand together in one field.
-pub(super) fn packed(bytes: &[u8]) -> impl Iterator<Item = Result<u64, Truncated>> {
+pub fn packed(bytes: &[u8]) -> impl Iterator<Item = Result<u64, Truncated>> {
     let mut numbers = Fields(bytes);
     std::iter::from_fn(move || {
         if numbers.0.is_empty() {
@@ -88,4 +90,56 @@ pub(super) fn packed(bytes: &[u8]) -> impl Iterator<Item = Result<u64, Truncated
         }
         Some(number)
     })
+}
+
+/// One message, as far as it is written.
+#[derive(Clone, Default)]
+pub struct Message(Vec<u8>);
+
+impl Message {
+    /// A message that only holds another.
+    #[must_use]
+    pub fn of(field: u32, inner: &Self) -> Self {
+        let mut message = Self::default();
+        message.message(field, inner);
+        message
+    }
+
+    /// Adds an integer or a bool.
+    pub fn number(&mut self, field: u32, number: u64) {
+        self.varint(u64::from(field << 3));
+        self.varint(number);
+    }
+
+    /// Adds a float, by its bits.
+    pub fn fixed(&mut self, field: u32, bits: u64) {
+        self.varint(u64::from(field << 3 | 1));
+        self.0.extend_from_slice(&bits.to_le_bytes());
+    }
+
+    /// Adds a text or bytes.
+    pub fn bytes(&mut self, field: u32, bytes: &[u8]) {
+        self.varint(u64::from(field << 3 | 2));
+        self.varint(bytes.len() as u64);
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Adds a message.
+    pub fn message(&mut self, field: u32, message: &Self) {
+        self.bytes(field, &message.0);
+    }
+
+    /// As it is sent.
+    #[must_use]
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
+    fn varint(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.0.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        self.0.push(number as u8);
+    }
 }

@@ -1,0 +1,90 @@
+//! The end of the file systems. Those of this machine's disks take as long as they take; no server is waited for beyond a limit.
+//!
+//! A call that waits for a server which is gone cannot be interrupted, so it is made by a thread that is left behind. These are
+//! the only threads that PID 1 ever has, in its last seconds.
+
+use std::fs;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
+
+use crate::console::warn;
+use crate::disk::state::MOUNT_POINT;
+
+/// The pods have closed their files, so a server that lives has little left to take.
+const SERVERS: Duration = Duration::from_secs(5);
+/// How the names of file systems begin that somebody else serves.
+const REMOTE: [&str; 5] = ["nfs", "ceph", "cifs", "smb", "fuse"];
+
+/// One below `/var`.
+#[derive(Debug, PartialEq, Eq)]
+struct Mount {
+    target: String,
+    remote: bool,
+}
+
+/// Unmounts what can be, the last mounted first. What is still in use is written out.
+pub(super) fn close() {
+    let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let (remote, local): (Vec<_>, Vec<_>) = mounts(&table).partition(|mount| mount.remote);
+    if !remote.is_empty() {
+        within_limit(move || {
+            for mount in remote {
+                let _ = unmount(&mount.target, UnmountFlags::FORCE | UnmountFlags::DETACH);
+            }
+        });
+    }
+    for Mount { target, .. } in local {
+        if unmount(&target, UnmountFlags::empty()).is_ok() {
+            continue;
+        }
+        if let Ok(folder) = fs::File::open(&target) {
+            let _ = rustix::fs::syncfs(folder);
+        }
+        if target == MOUNT_POINT {
+            let _ = mount_remount(&target, MountFlags::RDONLY, c"");
+            let _ = unmount(&target, UnmountFlags::DETACH);
+        }
+    }
+    // It also meets file systems that are mounted nowhere any more, and still wait for their servers.
+    within_limit(rustix::fs::sync);
+}
+
+/// The last first. The table's form: proc_pid_mountinfo(5).
+fn mounts(table: &str) -> impl Iterator<Item = Mount> {
+    table.lines().rev().filter_map(|line| {
+        let (place, kind) = line.split_once(" - ")?;
+        let target = place.split(' ').nth(4).filter(|it| it.starts_with(MOUNT_POINT))?;
+        let remote = REMOTE.iter().any(|it| kind.starts_with(it)) || kind.contains(" /dev/rbd");
+        Some(Mount { target: target.replace("\\040", " "), remote })
+    })
+}
+
+fn within_limit(work: impl FnOnce() + Send + 'static) {
+    let (done, waiting) = mpsc::channel();
+    let worker = thread::Builder::new().spawn(move || {
+        work();
+        let _ = done.send(());
+    });
+    if worker.is_err() || waiting.recv_timeout(SERVERS).is_err() {
+        warn("a file system waits for its server; the machine does not");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_server_holds_is_told_from_what_a_disk_does() {
+        let table = "1 0 0:2 / / rw - rootfs rootfs rw\n\
+            2 1 254:2 / /var rw shared:1 - ext4 /dev/vda2 rw\n\
+            3 2 0:50 / /var/a\\040b rw - nfs4 10.0.0.1:/x rw\n\
+            4 2 252:0 / /var/c rw - ext4 /dev/rbd0 rw\n";
+        let found: Vec<_> = mounts(table).map(|it| (it.target, it.remote)).collect();
+        let expected = [("/var/c", true), ("/var/a b", true), ("/var", false)];
+        assert_eq!(found, expected.map(|(target, remote)| (target.to_owned(), remote)));
+    }
+}

@@ -1,0 +1,203 @@
+//! Messages as bytes (RFC 4271, 4).
+
+use std::net::IpAddr;
+
+use super::{Path, Peer};
+
+const MARKER: [u8; 16] = [0xff; 16];
+const HEADER_BYTES: usize = 19;
+const MESSAGE_BYTES_MAX: usize = 4096;
+const VERSION: u8 = 4;
+/// In the field of two bytes, for a number that needs four.
+const AS_TRANS: u16 = 23_456;
+const UNICAST: u8 = 1;
+
+const OPEN: u8 = 1;
+const UPDATE: u8 = 2;
+const NOTIFICATION: u8 = 3;
+const KEEPALIVE: u8 = 4;
+const ROUTE_REFRESH: u8 = 5;
+
+const CAPABILITIES: u8 = 2;
+const MULTIPROTOCOL: u8 = 1;
+const FOUR_BYTES: u8 = 65;
+
+/// The flags and the type of an attribute.
+mod attribute {
+    pub(super) const ORIGIN: [u8; 2] = [0x40, 1];
+    pub(super) const AS_PATH: [u8; 2] = [0x40, 2];
+    pub(super) const NEXT_HOP: [u8; 2] = [0x40, 3];
+    pub(super) const LOCAL_PREF: [u8; 2] = [0x40, 5];
+    pub(super) const COMMUNITIES: [u8; 2] = [0xc0, 8];
+    pub(super) const MP_REACH: [u8; 2] = [0x80, 14];
+    pub(super) const MP_UNREACH: [u8; 2] = [0x80, 15];
+    pub(super) const EXTENDED_LENGTH: u8 = 0x10;
+}
+
+/// A message of the router.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Heard {
+    Open(Open),
+    Keepalive,
+    /// Routes, or a wish for them that was not offered to be met.
+    Other,
+    /// Its code and subcode.
+    Notification([u8; 2]),
+}
+
+/// What a router says of itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Open {
+    /// `None` if it knows no numbers of four bytes.
+    pub(super) asn: Option<u32>,
+    pub(super) hold_seconds: u16,
+    /// As [`family`] gives them.
+    pub(super) families: Vec<[u8; 3]>,
+}
+
+/// The code and subcode by which the router is told that its message is none.
+pub(super) type Malformed = [u8; 2];
+
+/// The first message and its length; `None` if not all of it is there.
+pub(super) fn read(bytes: &[u8]) -> Result<Option<(Heard, usize)>, Malformed> {
+    let Some(&[ref marker @ .., high, low, kind]) = bytes.first_chunk::<HEADER_BYTES>() else {
+        return Ok(None);
+    };
+    if *marker != MARKER {
+        return Err([1, 1]);
+    }
+    let length = usize::from(u16::from_be_bytes([high, low]));
+    if !(HEADER_BYTES..=MESSAGE_BYTES_MAX).contains(&length) {
+        return Err([1, 2]);
+    }
+    let Some(body) = bytes.get(HEADER_BYTES..length) else { return Ok(None) };
+    let heard = match (kind, body) {
+        (OPEN, [VERSION, rest @ ..]) => Heard::Open(read_open(rest).ok_or([2, 0])?),
+        (OPEN, [_, ..]) => return Err([2, 1]),
+        (KEEPALIVE, []) => Heard::Keepalive,
+        (NOTIFICATION, &[code, subcode, ..]) => Heard::Notification([code, subcode]),
+        (UPDATE | ROUTE_REFRESH, _) => Heard::Other,
+        (OPEN | KEEPALIVE | NOTIFICATION, _) => return Err([1, 2]),
+        _ => return Err([1, 3]),
+    };
+    Ok(Some((heard, length)))
+}
+
+fn read_open(body: &[u8]) -> Option<Open> {
+    let (&[_, _, high, low, _, _, _, _, length], parameters) = body.split_first_chunk::<9>()?;
+    let mut open = Open { hold_seconds: u16::from_be_bytes([high, low]), ..Open::default() };
+    let parameters = options(parameters).filter(|_| parameters.len() == usize::from(length))?;
+    for (_, capabilities) in parameters.into_iter().filter(|(kind, _)| *kind == CAPABILITIES) {
+        for capability in options(capabilities)? {
+            match capability {
+                (MULTIPROTOCOL, &[high, low, _, kind]) => open.families.push([high, low, kind]),
+                (FOUR_BYTES, asn) => open.asn = Some(u32::from_be_bytes(asn.try_into().ok()?)),
+                _ => {}
+            }
+        }
+    }
+    Some(open)
+}
+
+/// Things that each have a type, a length and a value.
+fn options(mut bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
+    let mut options = Vec::new();
+    while !bytes.is_empty() {
+        let (&[kind, length], rest) = bytes.split_first_chunk::<2>()?;
+        let (value, rest) = rest.split_at_checked(length.into())?;
+        options.push((kind, value));
+        bytes = rest;
+    }
+    Some(options)
+}
+
+/// AFI and SAFI of the routes to such addresses.
+pub(super) fn family(address: IpAddr) -> [u8; 3] {
+    [0, if address.is_ipv4() { 1 } else { 2 }, UNICAST]
+}
+
+pub(super) fn open(peer: &Peer) -> Vec<u8> {
+    let [high, low, kind] = family(peer.address.ip());
+    let short = u16::try_from(peer.local_asn).unwrap_or(AS_TRANS);
+    let fixed = [&[VERSION][..], &short.to_be_bytes(), &peer.hold_seconds.to_be_bytes()].concat();
+    let parameter = [14, CAPABILITIES, 12, MULTIPROTOCOL, 4, high, low, 0, kind, FOUR_BYTES, 4];
+    framed(OPEN, &[&fixed, &peer.id.octets(), &parameter, &peer.local_asn.to_be_bytes()])
+}
+
+pub(super) fn keepalive() -> Vec<u8> {
+    framed(KEEPALIVE, &[])
+}
+
+pub(super) fn notification(why: [u8; 2]) -> Vec<u8> {
+    framed(NOTIFICATION, &[&why])
+}
+
+/// The address is at `next_hop`, which is of its family.
+pub(super) fn reach(peer: &Peer, next_hop: IpAddr, address: IpAddr, path: &Path) -> Vec<u8> {
+    let is_internal = peer.asn == peer.local_asn;
+    let mut attributes = Vec::new();
+    if address.is_ipv6() {
+        // Before all others (RFC 7606, 5.1).
+        let value = [&family(address)[..], &[16], &octets(next_hop), &[0], &prefix(address)];
+        put(&mut attributes, attribute::MP_REACH, &value.concat());
+    }
+    put(&mut attributes, attribute::ORIGIN, &[0]);
+    let hops: u8 = if path.last_resort { 4 } else { 1 };
+    let sequence = [vec![2, hops], peer.local_asn.to_be_bytes().repeat(hops.into())].concat();
+    put(&mut attributes, attribute::AS_PATH, if is_internal { &[] } else { &sequence });
+    if address.is_ipv4() {
+        put(&mut attributes, attribute::NEXT_HOP, &octets(next_hop));
+    }
+    if is_internal {
+        let preference: u32 = if path.last_resort { 50 } else { 100 };
+        put(&mut attributes, attribute::LOCAL_PREF, &preference.to_be_bytes());
+    }
+    if !path.communities.is_empty() {
+        let all: Vec<u8> = path.communities.iter().flat_map(|it| it.to_be_bytes()).collect();
+        put(&mut attributes, attribute::COMMUNITIES, &all);
+    }
+    update(&[], &attributes, &if address.is_ipv4() { prefix(address) } else { Vec::new() })
+}
+
+pub(super) fn withdraw(address: IpAddr) -> Vec<u8> {
+    if address.is_ipv4() {
+        return update(&prefix(address), &[], &[]);
+    }
+    let mut attributes = Vec::new();
+    put(&mut attributes, attribute::MP_UNREACH, &[&family(address)[..], &prefix(address)].concat());
+    update(&[], &attributes, &[])
+}
+
+fn update(withdrawn: &[u8], attributes: &[u8], reached: &[u8]) -> Vec<u8> {
+    let lengths = [withdrawn.len(), attributes.len()].map(two_bytes);
+    framed(UPDATE, &[&lengths[0], withdrawn, &lengths[1], attributes, reached])
+}
+
+fn put(attributes: &mut Vec<u8>, [flags, kind]: [u8; 2], value: &[u8]) {
+    match two_bytes(value.len()) {
+        [0, length] => attributes.extend([flags, kind, length]),
+        [high, low] => attributes.extend([flags | attribute::EXTENDED_LENGTH, kind, high, low]),
+    }
+    attributes.extend(value);
+}
+
+fn framed(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let body = parts.concat();
+    [&MARKER[..], &two_bytes(HEADER_BYTES + body.len()), &[kind], &body].concat()
+}
+
+fn two_bytes(length: usize) -> [u8; 2] {
+    u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes()
+}
+
+/// The route to one host.
+fn prefix(address: IpAddr) -> Vec<u8> {
+    [vec![if address.is_ipv4() { 32 } else { 128 }], octets(address)].concat()
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}

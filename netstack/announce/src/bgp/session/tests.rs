@@ -1,0 +1,130 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::bgp::Path;
+
+const fn second(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
+
+fn peer(address: &str, asn: u32) -> Peer {
+    let (address, id) = ((ip(address), 179).into(), Ipv4Addr::new(192, 0, 2, 10));
+    Peer { address, asn, local_asn: 4_200_000_000, id, hold_seconds: 9 }
+}
+
+/// What the router says until a session stands.
+fn greeting(peer: Peer, hold_seconds: u16) -> Vec<u8> {
+    let router = Peer { local_asn: peer.asn, hold_seconds, ..peer };
+    [message::open(&router), message::keepalive()].concat()
+}
+
+fn established(peer: Peer, next_hop: &str) -> Session {
+    let mut session = Session::new(peer, ip(next_hop), second(0));
+    assert_eq!(session.hear(&greeting(peer, 90), second(0)), Ok(()));
+    assert!(session.is_established());
+    session.take_output();
+    session
+}
+
+/// What is sent, in hexadecimal, each message without marker and length.
+fn said(session: &mut Session) -> Vec<String> {
+    let (bytes, mut messages) = (session.take_output(), Vec::new());
+    let mut rest = bytes.as_slice();
+    while let Some((_, length)) = message::read(rest).expect("a message") {
+        messages.push(rest[18..length].iter().map(|byte| format!("{byte:02x}")).collect());
+        rest = &rest[length..];
+    }
+    messages
+}
+
+fn hex(spaced: &str) -> String {
+    spaced.replace(' ', "")
+}
+
+#[test]
+fn a_number_of_four_bytes_is_told_as_a_capability() {
+    let mut session = Session::new(peer("192.0.2.1", 64512), ip("192.0.2.10"), second(0));
+    let open = "01 04 5ba0 0009 c000020a 0e 020c 0104 00010001 4104 fa56ea00";
+    assert_eq!(said(&mut session), [hex(open)]);
+}
+
+#[test]
+fn routes_of_the_sessions_family_are_told_once_and_withdrawn() {
+    let mut session = established(peer("192.0.2.1", 64512), "192.0.2.10");
+    let path = Path { communities: vec![0xfc00_0064], last_resort: false };
+    let mut routes = Routes::from([(ip("198.51.100.7"), path.clone()), (ip("fd00::7"), path)]);
+    let mut told = |routes: &Routes| {
+        assert_eq!(session.advance(routes, second(1)), Ok(()));
+        said(&mut session)
+    };
+    let reach =
+        "02 0000 001b 40010100 400206 0201fa56ea00 400304c000020a c00804fc000064 20c6336407";
+    assert_eq!(told(&routes), [hex(reach)]);
+    assert_eq!(told(&routes), [""; 0]);
+    routes.values_mut().for_each(|path| path.last_resort = true);
+    assert!(told(&routes)[0].contains(&format!("0204{}", "fa56ea00".repeat(4))));
+    assert_eq!(told(&Routes::new()), [hex("02 0005 20c6336407 0000")]);
+}
+
+#[test]
+fn within_one_system_a_route_has_a_preference_and_no_path() {
+    let mut session = established(peer("fd00::1", 4_200_000_000), "fd00::a");
+    let routes = Routes::from([(ip("fd01::7"), Path::default())]);
+    let (hop, host) = (format!("fd00{:028x}", 10), format!("80fd01{:028x}", 7));
+    assert_eq!(session.advance(&routes, second(1)), Ok(()));
+    assert_eq!(session.advance(&Routes::new(), second(1)), Ok(()));
+    let reach =
+        format!("02 0000 0037 800e26 000201 10{hop} 00 {host} 40010100 400200 40050400000064");
+    let withdrawal = format!("02 0000 0017 800f14 000201 {host}");
+    assert_eq!(said(&mut session), [hex(&reach), hex(&withdrawal)]);
+}
+
+#[test]
+fn both_ends_show_that_they_live_within_the_shorter_hold_time() {
+    let peer = peer("192.0.2.1", 64512);
+    let mut session = Session::new(peer, ip("192.0.2.10"), second(0));
+    assert_eq!(session.hear(&greeting(peer, 3), second(0)), Ok(()));
+    session.take_output();
+    assert_eq!(session.next_wake(), Some(second(1)));
+    assert_eq!(session.advance(&Routes::new(), second(1)), Ok(()));
+    assert_eq!(said(&mut session), ["04"]);
+    assert_eq!(session.hear(&message::keepalive(), second(2)), Ok(()));
+    assert_eq!(session.advance(&Routes::new(), second(4)), Ok(()));
+    assert_eq!(session.advance(&Routes::new(), second(5)), Err(Ending::Silent));
+    assert_eq!(said(&mut session), ["04", "030400"]);
+}
+
+#[test]
+fn a_router_that_does_not_fit_is_told_why() {
+    let ours = peer("192.0.2.1", 64512);
+    let family = Ending::Lacks("routes of the family of its address");
+    for (bytes, ending, told) in [
+        (greeting(Peer { asn: 7, ..ours }, 9), Ending::OtherSystem(7), Some("030202")),
+        (greeting(ours, 2), Ending::Malformed([2, 6]), Some("030206")),
+        (greeting(peer("fd00::1", 64512), 9), family, Some("030207")),
+        (message::keepalive(), Ending::Malformed([5, 1]), Some("030501")),
+        (b"HTTP/1.1 400 Bad Request".to_vec(), Ending::Malformed([1, 1]), Some("030101")),
+        (message::notification([2, 2]), Ending::Told([2, 2]), None),
+    ] {
+        let mut session = Session::new(ours, ip("192.0.2.10"), second(0));
+        session.take_output();
+        assert_eq!(session.hear(&bytes, second(0)), Err(ending));
+        assert_eq!(said(&mut session), Vec::from_iter(told));
+    }
+}
+
+proptest! {
+    #[test]
+    fn it_does_not_matter_how_the_bytes_are_cut(piece in 1..70_usize) {
+        let peer = peer("192.0.2.1", 64512);
+        let mut session = Session::new(peer, ip("192.0.2.10"), second(0));
+        for bytes in [greeting(peer, 9), message::withdraw(ip("10.0.0.1"))].concat().chunks(piece) {
+            prop_assert_eq!(session.hear(bytes, second(0)), Ok(()));
+        }
+        prop_assert!(session.is_established() && session.input.is_empty());
+    }
+}

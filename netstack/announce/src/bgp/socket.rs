@@ -1,0 +1,74 @@
+//! Sessions on TCP, one after the other.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{Ending, Peer, Routes, Session};
+
+/// Between two attempts. The protocol suggests two minutes, for routers with a million routes to tell.
+const RETRY: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("no connection to the router: {0}")]
+    Socket(#[from] io::Error),
+    #[error("the router has closed the connection")]
+    Closed,
+    #[error(transparent)]
+    Ended(#[from] Ending),
+}
+
+/// Tells a router these routes for as long as it is polled; when it is dropped the connection ends, and the router forgets them.
+/// `report` hears `None` when a session stands, and why not whenever one has ended.
+pub async fn speak(
+    peer: Peer,
+    mut routes: watch::Receiver<Routes>,
+    report: impl Fn(Option<String>),
+) -> Infallible {
+    loop {
+        let Err(failure) = converse(peer, &mut routes, || report(None)).await;
+        report(Some(failure.to_string()));
+        sleep(RETRY).await;
+    }
+}
+
+async fn converse(
+    peer: Peer,
+    routes: &mut watch::Receiver<Routes>,
+    established: impl FnOnce(),
+) -> Result<Infallible, Failure> {
+    let patience = Duration::from_secs(peer.hold_seconds.into());
+    let connected = timeout(patience, TcpStream::connect(peer.address)).await;
+    let mut stream = connected.map_err(|_| Ending::Silent)??;
+    stream.set_nodelay(true)?;
+    let began = Instant::now();
+    let mut session = Session::new(peer, stream.local_addr()?.ip(), Duration::ZERO);
+    let (mut established, mut heard, mut buffer) = (Some(established), Ok(()), [0; 1024]);
+    loop {
+        let goes_on =
+            heard.and_then(|()| session.advance(&routes.borrow_and_update(), began.elapsed()));
+        let sent = timeout(patience, stream.write_all(&session.take_output())).await;
+        goes_on?;
+        sent.map_err(|_| Ending::Silent)??;
+        if let Some(established) = established.take_if(|_| session.is_established()) {
+            established();
+        }
+        let wake = session.next_wake();
+        tokio::select! {
+            // What has come counts before the time: it may be this end that has stood still.
+            biased;
+            length = stream.read(&mut buffer) => match length? {
+                0 => return Err(Failure::Closed),
+                length => heard = session.hear(&buffer[..length], began.elapsed()),
+            },
+            Ok(()) = routes.changed() => {}
+            () = sleep_until(began + wake.unwrap_or_default()), if wake.is_some() => {}
+        }
+    }
+}

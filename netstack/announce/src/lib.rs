@@ -1,0 +1,12 @@
+//! Draws the packets of addresses to this machine, which does not have them.
+//!
+//! - [`link`]: the kernel answers ARP and NDP for them, and neighbours are told when it begins to.
+//! - [`bgp`]: routers are told a route for each.
+//! - [`standing`]: how far a node that hears too few voters may believe that an address is still its own.
+//!
+//! Deliberately elsewhere: which addresses those are (the leader's `podium_control::balancer`), and what becomes of their packets
+//! (`podium-dataplane`).
+
+pub mod bgp;
+pub mod link;
+pub mod standing;

@@ -1,0 +1,205 @@
+//! ARP and NDP between real kernels: two machines and a client on one Ethernet, each a network namespace. Needs root.
+
+use std::fs::File;
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use podium_announce::link::{Drawn, LOOK, Responder, SINK};
+use podium_announce::standing::Standing;
+use podium_link::netlink::{Netlink, OnLink};
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
+
+/// Nothing here takes long, but the machine may be busy.
+const LIMIT: Duration = Duration::from_secs(30);
+/// Answers come within the call that asks; one that has not come by now does not.
+const NO_ANSWER: Duration = Duration::from_millis(300);
+const ADDRESSES: [&str; 2] = ["192.0.2.200", "fd00::200"];
+
+struct Namespace(File);
+
+impl Namespace {
+    fn new() -> Self {
+        let made = std::thread::spawn(|| {
+            #[allow(deprecated)]
+            rustix::thread::unshare(UnshareFlags::NEWNET).expect("a network namespace");
+            Self(File::open("/proc/thread-self/ns/net").expect("its file"))
+        });
+        made.join().expect("its thread")
+    }
+
+    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        std::thread::scope(|scope| {
+            let inside = scope.spawn(|| {
+                let kind = Some(LinkNameSpaceType::Network);
+                move_into_link_name_space(self.0.as_fd(), kind).expect("enter");
+                work()
+            });
+            inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    fn ip(&self, words: &str) -> String {
+        let output = self.run(|| Command::new("ip").args(words.split(' ')).output()).expect("ip");
+        assert!(output.status.success(), "ip {words}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// One with `eth0` on the bridge of this one; the number ends its addresses, that of the hardware too.
+    fn attach(&self, number: u8) -> Self {
+        let host = Self::new();
+        host.run(|| {
+            for (name, value) in [
+                ("ipv4/ip_forward", "1"),
+                ("ipv6/conf/all/forwarding", "1"),
+                ("ipv6/conf/default/accept_dad", "0"),
+            ] {
+                std::fs::write(format!("/proc/sys/net/{name}"), value).expect(name);
+            }
+        });
+        let place = format!("/proc/{}/fd/{}", std::process::id(), host.0.as_raw_fd());
+        self.ip(&format!(
+            "link add name p{number} up master lan type veth peer name eth0 netns {place}"
+        ));
+        host.ip(&format!("link set eth0 up address 02:00:00:00:00:0{number}"));
+        host.ip("link set lo up");
+        host.ip(&format!("address add 192.0.2.{number}/24 dev eth0"));
+        host.ip(&format!("address add fd00::{number}/64 dev eth0 nodad"));
+        until("the link works", || {
+            host.ip("-6 address show dev eth0 scope link").contains("fe80")
+                && self.ip(&format!("-d link show dev p{number}")).contains("state forwarding")
+        });
+        host
+    }
+
+    /// The number of the machine that it takes an address to be at.
+    fn believes(&self, address: &str) -> Option<u8> {
+        let entry = self.ip(&format!("neighbour show {address}"));
+        entry.split_once("lladdr 02:00:00:00:00:0")?.1[..1].parse().ok()
+    }
+
+    /// The same, asked anew.
+    fn finds(&self, address: &str) -> Option<u8> {
+        self.run(|| {
+            let mut netlink = Netlink::open().expect("rtnetlink");
+            let link = netlink.link("eth0").expect("links").expect("eth0").index;
+            netlink.ask_for(OnLink { address: parsed(address), link }).expect("asked");
+        });
+        let asked = Instant::now();
+        until("time passes", || self.believes(address).is_some() || asked.elapsed() > NO_ANSWER);
+        self.believes(address)
+    }
+}
+
+struct Machine {
+    namespace: Namespace,
+    responder: Responder,
+    now: Duration,
+}
+
+impl Machine {
+    fn new(namespace: Namespace) -> Self {
+        let responder = namespace.run(|| Responder::open(|it| it.name == "eth0")).expect("opened");
+        Self { namespace, responder, now: Duration::ZERO }
+    }
+
+    fn look(&mut self, addresses: &[&str], standing: Standing) -> Vec<String> {
+        let answered = addresses.iter().copied().map(parsed).collect();
+        let drawn = Drawn { answered, ..Drawn::default() };
+        self.now += LOOK;
+        // Not every kernel has dummies. A bridge without ports drops as well, and is kept.
+        if !addresses.is_empty() && !self.namespace.ip("link").contains(SINK) {
+            self.namespace.ip(&format!("link add name {SINK} type bridge"));
+        }
+        let networks = self.namespace.run(|| self.responder.look(&drawn, standing, self.now));
+        networks.expect("the kernel takes it").iter().map(ToString::to_string).collect()
+    }
+}
+
+fn parsed(address: &str) -> IpAddr {
+    address.parse().expect("an address")
+}
+
+#[track_caller]
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The Ethernet, the machines 1 and 2, and the client.
+fn lan() -> (Namespace, Machine, Machine, Namespace) {
+    let lan = Namespace::new();
+    lan.ip("link add name lan up type bridge mcast_snooping 0");
+    let [one, two, client] = [1, 2, 3].map(|number| lan.attach(number));
+    (lan, Machine::new(one), Machine::new(two), client)
+}
+
+#[test]
+fn an_address_is_answered_for_where_it_belongs_and_moves_without_being_asked_for() {
+    let (_lan, mut one, mut two, client) = lan();
+    let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], Standing::Sure);
+    assert_eq!(networks, ["192.0.2.0/24", "fd00::/64"]);
+    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
+    assert_eq!(client.finds("198.51.100.1"), None, "it is of another network");
+    one.look(&[], Standing::Sure);
+    assert!(!one.namespace.ip("link").contains(SINK));
+    assert_eq!(one.namespace.ip("neighbour show proxy"), "");
+    until("the client is told", || {
+        two.look(&ADDRESSES, Standing::Sure);
+        ADDRESSES.map(|it| client.believes(it)) == [Some(2); 2]
+    });
+}
+
+#[test]
+fn what_no_service_takes_reaches_no_port_of_the_machine_and_does_not_leave_it() {
+    let (_lan, mut one, _two, client) = lan();
+    let listener = one.namespace.run(|| TcpListener::bind("[::]:7")).expect("a port");
+    one.look(&ADDRESSES, Standing::Sure);
+    let port = listener.local_addr().expect("its address").port();
+    let connects = |address, limit| {
+        client.run(|| TcpStream::connect_timeout(&(parsed(address), port).into(), limit)).is_ok()
+    };
+    assert!(connects("192.0.2.1", LIMIT) && connects("fd00::1", LIMIT));
+    for address in ADDRESSES {
+        assert!(!connects(address, NO_ANSWER));
+        assert_eq!(client.believes(address), Some(1));
+        assert!(one.namespace.ip(&format!("route get {address}")).contains(SINK));
+    }
+}
+
+#[test]
+fn a_new_process_finds_what_the_last_one_left_and_a_link_that_was_down_answers_again() {
+    let (_lan, mut one, _two, client) = lan();
+    one.look(&ADDRESSES, Standing::Sure);
+    let mut one = Machine::new(one.namespace);
+    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
+    one.look(&ADDRESSES[..1], Standing::Sure);
+    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1), None]);
+    one.namespace.ip("link set eth0 down");
+    assert_eq!(one.look(&ADDRESSES[..1], Standing::Sure), [""; 0]);
+    one.namespace.ip("link set eth0 up");
+    until("it answers again", || {
+        one.look(&ADDRESSES[..1], Standing::Sure);
+        client.finds(ADDRESSES[0]) == Some(1)
+    });
+}
+
+#[test]
+fn a_machine_in_doubt_stops_and_goes_on_only_with_what_nobody_else_answers_for() {
+    let (_lan, mut one, mut two, client) = lan();
+    one.look(&ADDRESSES, Standing::Sure);
+    one.look(&ADDRESSES, Standing::Paused);
+    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [None; 2]);
+    one.look(&ADDRESSES, Standing::Alone);
+    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
+    two.look(&ADDRESSES, Standing::Sure);
+    until("it gives way", || {
+        one.look(&ADDRESSES, Standing::Alone);
+        one.namespace.ip("neighbour show proxy").is_empty()
+    });
+    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(2); 2]);
+}

@@ -1,0 +1,214 @@
+//! What can be done to one table in one transaction: its chains, rules, sets and their elements.
+
+use super::expression::{Expressions, Verdict};
+use super::message::{self, Attributes, Batch, Kind, attribute, attributes};
+use super::socket::{NftError, NftSocket};
+
+/// An attribute holds 64 KiB, and an element with the longest key and value takes less than 200 bytes.
+const ELEMENTS_PER_MESSAGE: usize = 256;
+
+/// nft's data types, by which `nft list` knows how to print a set; the kernel looks at none but the verdict.
+pub(crate) mod data_type {
+    pub(crate) const INTEGER: u32 = 4;
+    pub(crate) const IPV4: u32 = 7;
+    pub(crate) const IPV6: u32 = 8;
+    pub(crate) const PROTOCOL: u32 = 12;
+    pub(crate) const PORT: u32 = 13;
+    pub(crate) const MARK: u32 = 19;
+    pub(crate) const VERDICT: u32 = 0xffff_ff00;
+
+    /// Of parts that follow each other: six bits a part. More than five have no name.
+    pub(crate) fn joined(parts: &[u32]) -> u32 {
+        if parts.len() > 5 { INTEGER } else { parts.iter().fold(0, |all, part| (all << 6) | part) }
+    }
+}
+
+/// `enum nf_inet_hooks`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Hook {
+    Prerouting = 0,
+    Input = 1,
+    Forward = 2,
+    Output = 3,
+    Postrouting = 4,
+}
+
+/// Which table.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TableId {
+    pub(crate) family: u8,
+    pub(crate) name: &'static str,
+}
+
+/// What a set holds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SetType {
+    /// The data type of keys, and their bytes.
+    pub(crate) key: (u32, u32),
+    /// The same of a map's values; verdicts have no bytes.
+    pub(crate) value: Option<(u32, u32)>,
+    /// `nft_set_flags` beside the one that says that it is a map.
+    pub(crate) flags: u32,
+}
+
+/// What an element has beside its key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Value<'a> {
+    None,
+    Bytes(&'a [u8]),
+    Verdict(Verdict<'a>),
+}
+
+/// One element of a set or map, as the kernel tells it.
+#[derive(Debug)]
+pub(crate) struct Element {
+    pub(crate) key: Vec<u8>,
+    /// Empty for sets and for maps to verdicts.
+    pub(crate) value: Vec<u8>,
+}
+
+impl Element {
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let data =
+            |kind| attribute(bytes, kind).and_then(|nest| attribute(nest, 1)).map(<[u8]>::to_vec);
+        Some(Self { key: data(1)?, value: data(2).unwrap_or_default() })
+    }
+}
+
+impl TableId {
+    /// What the kernel has in a set; nothing, if there is no such set.
+    pub(crate) fn elements(self, socket: &NftSocket, set: &str) -> Result<Vec<Element>, NftError> {
+        let request = message::dump(self.family, Kind::GetElement, |it| {
+            it.string(1, self.name).string(2, set);
+        });
+        let messages = socket.dump(&request)?;
+        let lists = messages.iter().filter_map(|message| attribute(message, 3));
+        Ok(lists.flat_map(attributes).filter_map(|(_, element)| Element::parse(element)).collect())
+    }
+}
+
+/// A transaction being written. What it makes may be there already; what it deletes must be.
+#[derive(Debug)]
+pub(crate) struct Transaction {
+    pub(crate) batch: Batch,
+    table: &'static str,
+}
+
+impl Transaction {
+    pub(crate) fn new(table: TableId) -> Self {
+        Self { batch: Batch::new(table.family), table: table.name }
+    }
+
+    pub(crate) fn commit(self, socket: &NftSocket) -> Result<(), NftError> {
+        socket.commit(self.batch)
+    }
+
+    pub(crate) fn table(&mut self) {
+        self.batch.create(Kind::NewTable, |it| {
+            it.string(1, self.table);
+        });
+    }
+
+    pub(crate) fn chain(&mut self, name: &str) {
+        self.batch.create(Kind::NewChain, |it| {
+            it.string(1, self.table).string(3, name);
+        });
+    }
+
+    /// A chain at a hook, without rules, that lets pass what they do not decide.
+    pub(crate) fn base_chain(&mut self, name: &str, kind: &str, hook: Hook, priority: i32) {
+        const NF_ACCEPT: u32 = 1;
+        self.batch.create(Kind::NewChain, |it| {
+            it.string(1, self.table).string(3, name).nest(4, |it| {
+                it.number(1, hook as u32).bytes(2, &priority.to_be_bytes());
+            });
+            it.number(5, NF_ACCEPT).string(7, kind);
+        });
+        self.empty_chain(name);
+    }
+
+    pub(crate) fn empty_chain(&mut self, name: &str) {
+        self.batch.delete(Kind::DeleteRule, |it| {
+            it.string(1, self.table).string(2, name);
+        });
+    }
+
+    /// With its rules. Nothing may lead there any more.
+    pub(crate) fn delete_chain(&mut self, name: &str) {
+        self.empty_chain(name);
+        self.batch.delete(Kind::DeleteChain, |it| {
+            it.string(1, self.table).string(3, name);
+        });
+    }
+
+    /// At the chain's end.
+    pub(crate) fn rule(&mut self, chain: &str, fill: impl FnOnce(&mut Expressions<'_>)) {
+        self.batch.append(Kind::NewRule, |it| {
+            it.string(1, self.table).string(2, chain).nest(4, |it| fill(&mut Expressions(it)));
+        });
+    }
+
+    pub(crate) fn set(&mut self, name: &str, holds: SetType) {
+        const MAP: u32 = 8;
+        let flags = holds.flags | if holds.value.is_some() { MAP } else { 0 };
+        self.batch.create(Kind::NewSet, |it| {
+            it.string(1, self.table).string(2, name).number(3, flags);
+            it.number(4, holds.key.0).number(5, holds.key.1);
+            if let Some((data, data_bytes)) = holds.value {
+                it.number(6, data);
+                if data_bytes > 0 {
+                    it.number(7, data_bytes);
+                }
+            }
+            // The kernel wants a number that is unique in the transaction, to name a set that has no name yet; ours have.
+            it.number(10, 1);
+        });
+    }
+
+    pub(crate) fn add_elements<'a, K: AsRef<[u8]>>(
+        &mut self,
+        set: &str,
+        elements: impl IntoIterator<Item = (K, Value<'a>)>,
+    ) {
+        let mut elements = elements.into_iter().peekable();
+        while elements.peek().is_some() {
+            let part = elements.by_ref().take(ELEMENTS_PER_MESSAGE);
+            self.batch.create(Kind::NewElement, |it| list(it, (self.table, set), part));
+        }
+    }
+
+    pub(crate) fn delete_elements<K: AsRef<[u8]>>(
+        &mut self,
+        set: &str,
+        keys: impl IntoIterator<Item = K>,
+    ) {
+        let mut elements = keys.into_iter().map(|key| (key, Value::None)).peekable();
+        while elements.peek().is_some() {
+            let part = elements.by_ref().take(ELEMENTS_PER_MESSAGE);
+            self.batch.delete(Kind::DeleteElement, |it| list(it, (self.table, set), part));
+        }
+    }
+}
+
+fn list<'a, K: AsRef<[u8]>>(
+    message: &mut Attributes,
+    (table, set): (&str, &str),
+    elements: impl Iterator<Item = (K, Value<'a>)>,
+) {
+    message.string(1, table).string(2, set).nest(3, |it| {
+        for (key, value) in elements {
+            it.nest(1, |it| {
+                it.nest(1, |it| {
+                    it.bytes(1, key.as_ref());
+                });
+                match value {
+                    Value::None => it,
+                    Value::Bytes(bytes) => it.nest(2, |it| {
+                        it.bytes(1, bytes);
+                    }),
+                    Value::Verdict(verdict) => it.nest(2, |it| verdict.write(it)),
+                };
+            });
+        }
+    });
+}

@@ -1,0 +1,85 @@
+//! Clients that stay with their endpoint.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use podium_dataplane::{Family, ServiceAddress, ServiceRow};
+
+use crate::namespace::{LIMIT, Namespace};
+use crate::site::{CLUSTER_IP, FAMILIES, NODE, Site, pod, row, tcp};
+
+const HOUR: Option<Duration> = Some(Duration::from_secs(3600));
+
+/// Who answers so many connections that chance gives them to one of three endpoints once in ten billion times.
+fn answering(client: &Namespace, to: ServiceAddress) -> BTreeSet<u8> {
+    let ask =
+        |_| client.ask(to.address, to.port).expect("an answer").0.parse().expect("a pod's number");
+    (0..22).map(ask).collect()
+}
+
+fn staying(family: Family, pods: &[u8], affinity: Option<Duration>) -> ServiceRow {
+    ServiceRow { affinity, ..row(family, &pods.iter().copied().map(pod).collect::<Vec<_>>()) }
+}
+
+/// The one endpoint that a client gets.
+fn the_one(client: &Namespace, to: ServiceAddress) -> u8 {
+    let all = answering(client, to);
+    assert_eq!(all.len(), 1, "{to:?}: {all:?}");
+    all.first().copied().expect("one")
+}
+
+fn stays_until_it_is_switched_off(address: [u8; 4], client: fn(&Site) -> &Namespace) {
+    let mut site = Site::new(4);
+    for family in FAMILIES {
+        let service = tcp(family, address, 30_080);
+        for _ in 0..2 {
+            site.serve(service, staying(family, &[1, 2, 3], HOUR));
+            the_one(client(&site), service);
+            site.serve(service, staying(family, &[1, 2, 3], None));
+            assert!(answering(client(&site), service).len() > 1, "{service:?}");
+        }
+    }
+}
+
+#[test]
+fn affinity_of_a_cluster_address_works_and_can_be_switched() {
+    stays_until_it_is_switched_off(CLUSTER_IP, |site| &site.pods[0]);
+}
+
+#[test]
+fn affinity_of_a_node_port_works_and_can_be_switched() {
+    stays_until_it_is_switched_off(NODE, |site| &site.outside);
+}
+
+#[test]
+fn a_client_stays_while_other_endpoints_come_and_go_and_finds_another_when_its_own_goes() {
+    let mut site = Site::new(6);
+    for family in FAMILIES {
+        let service = tcp(family, CLUSTER_IP, 80);
+        site.serve(service, staying(family, &[3, 4, 5], HOUR));
+        let first = the_one(&site.pods[0], service);
+        site.serve(service, staying(family, &[1, 2, first], HOUR));
+        assert_eq!(the_one(&site.pods[0], service), first);
+        let others: Vec<u8> = (1..=5).filter(|pod| *pod != first).collect();
+        site.serve(service, staying(family, &others, HOUR));
+        assert_ne!(the_one(&site.pods[0], service), first);
+    }
+}
+
+#[test]
+fn a_client_that_stays_away_for_long_enough_is_forgotten() {
+    let (mut site, family) = (Site::new(4), Family::V4);
+    let (service, time) = (tcp(family, CLUSTER_IP, 80), Duration::from_secs(1));
+    site.serve(service, staying(family, &[1], Some(time)));
+    assert_eq!(the_one(&site.pods[0], service), 1);
+    site.serve(service, staying(family, &[1, 2, 3], Some(time)));
+    let began = Instant::now();
+    // Every look renews the time, so looks are further apart than that.
+    loop {
+        std::thread::sleep(time * 5 / 4);
+        if site.pods[0].ask(service.address, service.port).expect("an answer").0 != "1" {
+            break;
+        }
+        assert!(began.elapsed() < LIMIT, "it stays for ever");
+    }
+}

@@ -1,0 +1,110 @@
+//! Many connections, and many services. They say nothing of one kernel that another would not, and are left out under emulation.
+
+use std::net::{Ipv6Addr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+use podium_dataplane::{Endpoint, Family, ServiceAddress, ServiceRow, ServiceTable};
+
+use crate::namespace::{LIMIT, Namespace};
+use crate::site::{CLUSTER_IP, PORT, Site, at, pod, row, tcp};
+
+/// Fewer than a listener lets wait.
+const AT_ONCE: usize = 100;
+
+/// Opens connections, and counts how many each listener gets.
+fn shares(
+    client: &Namespace,
+    to: ServiceAddress,
+    listeners: &[TcpListener],
+    connections: usize,
+) -> Vec<usize> {
+    let connect = |_| {
+        let stream = TcpStream::connect((to.address, to.port)).expect("connected");
+        // Ended by a reset, its port is free at once.
+        rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO))
+            .expect("no lingering");
+        stream
+    };
+    client.run(|| {
+        let mut counts = vec![0; listeners.len()];
+        for round in 1..=connections / AT_ONCE {
+            let (open, began): (Vec<_>, _) = ((0..AT_ONCE).map(connect).collect(), Instant::now());
+            let mut accepted = Vec::new();
+            while counts.iter().sum::<usize>() < round * AT_ONCE {
+                for (count, listener) in counts.iter_mut().zip(listeners) {
+                    while let Ok(stream) = listener.accept() {
+                        accepted.push(stream);
+                        *count += 1;
+                    }
+                }
+                assert!(began.elapsed() < LIMIT, "a connection has come to nobody");
+            }
+            drop(open);
+        }
+        counts
+    })
+}
+
+#[test]
+fn ten_endpoints_get_a_tenth_each_and_one_that_is_taken_out_gets_none() {
+    const COUNTED: u16 = 9090;
+    let mut site = Site::new(11);
+    let listen = |pod: &Namespace| {
+        let listener =
+            pod.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, COUNTED))).expect("listen");
+        listener.set_nonblocking(true).expect("no waiting");
+        listener
+    };
+    let listeners: Vec<_> = site.pods[1..].iter().map(listen).collect();
+    // A point is ten standard deviations of the first, and five of the second.
+    for (family, connections) in [(Family::V4, 100_000), (Family::V6, 25_000)] {
+        let service = tcp(family, CLUSTER_IP, 80);
+        let from = |first: u8| {
+            (first..=10)
+                .map(|number| Endpoint { address: at(family, pod(number)), port: COUNTED })
+                .collect()
+        };
+        site.serve(service, from(1));
+        let counts = shares(&site.pods[0], service, &listeners, connections);
+        assert!(
+            counts.iter().all(|count| count.abs_diff(connections / 10) <= connections / 100),
+            "{counts:?}"
+        );
+        site.serve(service, from(2));
+        let counts = shares(&site.pods[0], service, &listeners, 1000);
+        assert!(counts[0] == 0 && !counts[1..].contains(&0), "{counts:?}");
+    }
+}
+
+#[test]
+fn one_change_costs_no_more_among_ten_thousand_services_than_among_ten() {
+    let (mut site, family) = (Site::new(2), Family::V4);
+    let service =
+        |index: u16| tcp(family, [10, 96, index.to_be_bytes()[0], index.to_be_bytes()[1]], 80);
+    let [few, many] = [10, 10_000].map(|count| {
+        let rows = (1..=count).map(|index| (service(index), row(family, &[pod(1)])));
+        site.dataplane.apply_services(&rows.collect::<ServiceTable>()).expect("one transaction");
+        assert_eq!(site.pods[0].ask(service(count).address, 80).expect("an answer").0, "1");
+        let change = |round: usize| {
+            let began = Instant::now();
+            site.serve(service(1), row(family, &[pod(0), pod(1)][..=round % 2]));
+            began.elapsed()
+        };
+        // The quickest is the one that nothing else on this machine came between.
+        (0..50).map(change).min().expect("a time")
+    });
+    println!("one change: {few:?} among 10 services, {many:?} among 10,000");
+    assert!(many < few * 10, "{few:?} among few, {many:?} among many");
+}
+
+#[test]
+fn a_service_may_have_more_endpoints_than_a_message_holds() {
+    let (mut site, family) = (Site::new(2), Family::V6);
+    let service = tcp(family, CLUSTER_IP, 80);
+    let many: ServiceRow = (1..=5000)
+        .map(|port| Endpoint { address: at(family, pod(1)), port: PORT + port })
+        .collect();
+    site.serve(service, many);
+    site.serve(service, row(family, &[pod(1)]));
+    assert_eq!(site.pods[0].ask(service.address, 80).expect("an answer").0, "1");
+}

@@ -1,0 +1,37 @@
+//! The proxy by itself on one thread, for `make bench`: `serve_routes PLAIN_PORT SECURE_PORT BACKEND CHAIN KEY`, with 1,000 hosts.
+
+use std::error::Error;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use podium_gateway::table::{
+    Action, Backend, Certificate, Condition, Door, Port, Rule, Site, Table, Target,
+};
+use podium_gateway::{Options, Proxy};
+
+#[tokio::main(worker_threads = 1)]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [plain, secure, endpoint, chain, key] = &arguments[..] else {
+        return Err("five arguments".into());
+    };
+    let port = |door: Door| {
+        let hosts = (0..999).map(|number| format!("{number}.example.org"));
+        let site = |host| (host, Site { door: door.clone(), rules: vec![0] });
+        let sites = hosts.chain(["localhost".to_owned()]).map(site).collect();
+        Port { is_secure: door != Door::Plain, sites }
+    };
+    let backend = Some(Backend { name: "web".to_owned(), is_http2: false });
+    let targets = vec![Target { weight: 1, backend, filters: Vec::new() }];
+    let doors = [(plain.parse()?, Door::Plain), (secure.parse()?, Door::Terminate(vec![0]))];
+    let table = Table {
+        ports: doors.map(|(number, door)| (number, port(door))).into(),
+        rules: vec![Rule { conditions: vec![Condition::Prefix(String::new())], action: 0 }],
+        actions: vec![Action { route: "bench".to_owned(), targets, ..Action::default() }],
+        certificates: vec![Certificate { chain: std::fs::read(chain)?, key: std::fs::read(key)? }],
+    };
+    let (address, second) = (Ipv4Addr::LOCALHOST.into(), Duration::from_secs(1));
+    let proxy = Proxy::new(Options { address, connections: 4096, second });
+    proxy.serve(table, &[("web".to_owned(), vec![endpoint.parse()?])].into());
+    std::future::pending().await
+}

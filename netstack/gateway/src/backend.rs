@@ -1,0 +1,263 @@
+//! The endpoints of a backend, taken in turn, and the connections to them, which are used again.
+//!
+//! A request goes to another endpoint if none of it was sent. If a connection that was used before breaks without an answer, it does so
+//! only if sending it twice does no harm (RFC 9110, 9.2.2).
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use http::{Request, Response};
+use hyper::body::{Body as _, Incoming};
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::net::TcpStream;
+
+use crate::body::Body;
+use crate::connection::{BUFFER_BYTES, HEAD_BYTES_MAX, Socket, WINDOW_BYTES};
+use crate::lock;
+
+/// One lost SYN is sent again within it.
+const CONNECT_LIMIT: Duration = Duration::from_millis(1500);
+/// What was sent and is not acknowledged by then went to a machine that is gone.
+const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(60);
+/// An endpoint that could not be reached is passed over for about as long as the cluster takes to notice a dead machine.
+const SHUNNED: Duration = Duration::from_secs(5);
+/// Endpoints that a request is tried at.
+const ATTEMPTS: usize = 4;
+/// Connections that wait for a request, to one endpoint.
+const IDLE_MAX: usize = 256;
+/// And how long each does.
+const IDLE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Why there is no answer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Failure {
+    /// Nothing is behind the Service.
+    NoEndpoint,
+    /// What is there was not reached, or has broken off.
+    Broken,
+}
+
+/// What an endpoint has answered.
+pub(crate) struct Answer {
+    pub(crate) response: Response<Incoming>,
+    pub(crate) from: SocketAddr,
+    pub(crate) lease: Option<Lease>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Pool {
+    endpoints: Mutex<Vec<Arc<Endpoint>>>,
+    turn: AtomicUsize,
+}
+
+impl Pool {
+    /// From now on there are these. Requests that are under way to others go on.
+    pub(crate) fn set(&self, addresses: &[SocketAddr]) {
+        let mut endpoints = lock(&self.endpoints);
+        let keep = |address: &SocketAddr| {
+            let known = endpoints.binary_search_by_key(address, |it| it.address).ok();
+            known.map_or_else(|| Endpoint::new(*address), |at| Arc::clone(&endpoints[at]))
+        };
+        let mut new: Vec<_> = addresses.iter().map(keep).collect();
+        new.sort_by_key(|endpoint| endpoint.address);
+        *endpoints = new;
+    }
+
+    /// Closes connections that have waited too long.
+    pub(crate) fn sweep(&self) {
+        for endpoint in lock(&self.endpoints).iter() {
+            lock(&endpoint.idle).retain(|(_, since)| since.elapsed() < IDLE_LIMIT);
+        }
+    }
+
+    fn next(&self) -> Result<Arc<Endpoint>, Failure> {
+        let endpoints = lock(&self.endpoints);
+        let mut turns = (0..endpoints.len())
+            .map(|_| &endpoints[self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()]);
+        let chosen = turns.find(|endpoint| !endpoint.is_shunned());
+        let longest_ago = || endpoints.iter().min_by_key(|endpoint| *lock(&endpoint.failed));
+        chosen.or_else(longest_ago).cloned().ok_or(Failure::NoEndpoint)
+    }
+
+    /// A connection of its own.
+    pub(crate) async fn connect(&self) -> Result<(TcpStream, SocketAddr), Failure> {
+        for _ in 0..ATTEMPTS {
+            let endpoint = self.next()?;
+            if let Ok(stream) = endpoint.connect().await {
+                return Ok((stream, endpoint.address));
+            }
+        }
+        Err(Failure::Broken)
+    }
+
+    /// Sends a request in the version of HTTP that it says, and waits for the head of the answer.
+    pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Answer, Failure> {
+        for _ in 0..ATTEMPTS {
+            let endpoint = self.next()?;
+            let sent = match request.version() {
+                http::Version::HTTP_2 => Box::pin(endpoint.send_http2(request)).await,
+                _ => endpoint.send_http1(request).await,
+            };
+            match sent {
+                Ok(answer) => return Ok(answer),
+                Err(again) => request = *again.ok_or(Failure::Broken)?,
+            }
+        }
+        Err(Failure::Broken)
+    }
+}
+
+/// The same request once more, if its body is whole.
+pub(crate) fn copy(request: &Request<Body>) -> Option<Request<Body>> {
+    let mut copy = Request::new(request.body().copy()?);
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.version_mut() = request.version();
+    *copy.headers_mut() = request.headers().clone();
+    Some(copy)
+}
+
+/// The request, if it may be tried elsewhere.
+type Again = Option<Box<Request<Body>>>;
+
+fn spare(request: &Request<Body>, is_used: bool) -> Option<Request<Body>> {
+    (is_used && request.method().is_idempotent()).then(|| copy(request)).flatten()
+}
+
+fn again(mut error: TrySendError<Request<Body>>, spare: Option<Request<Body>>) -> Again {
+    error.take_message().or(spare).map(Box::new)
+}
+
+#[derive(Debug)]
+struct Endpoint {
+    address: SocketAddr,
+    /// When it could not be reached last.
+    failed: Mutex<Option<Instant>>,
+    /// The one that was used last is at the end.
+    idle: Mutex<Vec<(http1::SendRequest<Body>, Instant)>>,
+    /// One for all requests of HTTP/2; locked while it is made.
+    shared: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
+}
+
+impl Endpoint {
+    fn new(address: SocketAddr) -> Arc<Self> {
+        let (failed, idle, shared) = Default::default();
+        Arc::new(Self { address, failed, idle, shared })
+    }
+
+    fn is_shunned(&self) -> bool {
+        lock(&self.failed).is_some_and(|at| at.elapsed() < SHUNNED)
+    }
+
+    async fn connect(&self) -> io::Result<TcpStream> {
+        let connected = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(self.address)).await;
+        let connected = connected.unwrap_or_else(|late| Err(late.into()));
+        *lock(&self.failed) = connected.is_err().then(Instant::now);
+        let stream = connected?;
+        stream.set_nodelay(true)?;
+        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_LIMIT))?;
+        Ok(stream)
+    }
+
+    async fn socket(&self) -> Option<Socket> {
+        let stream = self.connect().await.ok()?;
+        Some(TokioIo::new(Box::new(stream)))
+    }
+
+    async fn used_http1(&self) -> Option<http1::SendRequest<Body>> {
+        loop {
+            let (mut sender, _) = lock(&self.idle).pop()?;
+            if sender.ready().await.is_ok() {
+                return Some(sender);
+            }
+        }
+    }
+
+    async fn new_http1(&self) -> Option<http1::SendRequest<Body>> {
+        let mut builder = http1::Builder::new();
+        builder.max_buf_size(BUFFER_BYTES);
+        let (sender, connection) = builder.handshake(self.socket().await?).await.ok()?;
+        tokio::spawn(connection.with_upgrades());
+        Some(sender)
+    }
+
+    async fn send_http1(self: Arc<Self>, request: Request<Body>) -> Result<Answer, Again> {
+        let used = self.used_http1().await;
+        let spare = spare(&request, used.is_some());
+        let sender = match used {
+            Some(sender) => Some(sender),
+            None => Box::pin(self.new_http1()).await,
+        };
+        let Some(mut sender) = sender else { return Err(Some(Box::new(request))) };
+        let is_sent = request.body().is_end_stream();
+        let response = sender.try_send_request(request).await.map_err(|it| again(it, spare))?;
+        let from = self.address;
+        Ok(Answer { response, from, lease: Some(Lease { endpoint: self, sender, is_sent }) })
+    }
+
+    /// And whether it was used before.
+    async fn http2(&self) -> Option<(http2::SendRequest<Body>, bool)> {
+        let asked = Instant::now();
+        let mut shared = self.shared.lock().await;
+        if let Some(sender) = shared.as_ref().filter(|sender| !sender.is_closed()) {
+            return Some((sender.clone(), true));
+        }
+        // Those who have waited for one that failed do not each wait as long again.
+        if lock(&self.failed).is_some_and(|at| at > asked) {
+            return None;
+        }
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder.initial_stream_window_size(WINDOW_BYTES).max_send_buf_size(BUFFER_BYTES);
+        // The connection is that of many clients: one that does not read must not use up its window.
+        builder.initial_connection_window_size(1 << 30).max_header_list_size(HEAD_BYTES_MAX);
+        let (sender, connection) = builder.handshake(self.socket().await?).await.ok()?;
+        tokio::spawn(connection);
+        Some((shared.insert(sender).clone(), false))
+    }
+
+    async fn send_http2(self: Arc<Self>, request: Request<Body>) -> Result<Answer, Again> {
+        let Some((mut sender, is_used)) = self.http2().await else {
+            return Err(Some(Box::new(request)));
+        };
+        let spare = spare(&request, is_used);
+        let response = sender.try_send_request(request).await.map_err(|it| again(it, spare))?;
+        Ok(Answer { response, from: self.address, lease: None })
+    }
+}
+
+/// A connection of HTTP/1.1 on which an answer comes. Dropped, it is closed.
+pub(crate) struct Lease {
+    endpoint: Arc<Endpoint>,
+    sender: http1::SendRequest<Body>,
+    /// Whether the request was all sent before its answer, for sure.
+    is_sent: bool,
+}
+
+impl Lease {
+    /// The answer has ended.
+    pub(crate) fn release(mut self) {
+        if self.is_sent || self.sender.is_ready() {
+            return self.put_back();
+        }
+        // The next request is not to wait for the rest of somebody's upload.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move {
+                if self.sender.ready().await.is_ok() {
+                    self.put_back();
+                }
+            });
+        }
+    }
+
+    fn put_back(self) {
+        let mut idle = lock(&self.endpoint.idle);
+        if idle.len() < IDLE_MAX {
+            idle.push((self.sender, Instant::now()));
+        }
+    }
+}

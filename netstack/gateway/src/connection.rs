@@ -1,0 +1,214 @@
+//! A client's connection: TLS is ended or passed on, HTTP is spoken in the version that the client begins with, and a WebSocket is what
+//! is left of it.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use http::HeaderValue;
+use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use podium_limits::Place;
+use rustls::ServerConfig;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::TcpStream;
+use tokio_rustls::server::StartHandshake;
+
+use crate::journal::Line;
+use crate::proxy::Shared;
+use crate::routing::Action;
+use crate::table::Door;
+use crate::watchdog::{Activity, Closer, Watched};
+use crate::{lock, request, tls};
+
+/// What is held of a body on its way, and the largest head of HTTP/1.1.
+pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
+/// The largest head of HTTP/2.
+pub(crate) const HEAD_BYTES_MAX: u32 = 64 * 1024;
+/// What may be sent ahead in HTTP/2: 20 Mbit/s from 50 ms away.
+pub(crate) const WINDOW_BYTES: u32 = 128 * 1024;
+/// As RFC 9113, 6.5.2 advises.
+const STREAMS_MAX: u32 = 100;
+
+/// Bytes in both directions.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// One type for all that HTTP is spoken on, so that the program has that code once.
+pub(crate) type Socket = TokioIo<Box<dyn Stream>>;
+
+/// Who is at the other end, as requests need it.
+pub(crate) struct Client {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) address: IpAddr,
+    /// Ours.
+    pub(crate) port: u16,
+    /// These two as they stand in headers.
+    pub(crate) told: [HeaderValue; 2],
+    /// The name that it has asked for in TLS, which may be empty; none without TLS.
+    pub(crate) server_name: Option<String>,
+    activity: Arc<Activity>,
+    /// The two ends of a WebSocket that was agreed on.
+    pub(crate) upgrade: Mutex<Option<[OnUpgrade; 2]>>,
+}
+
+/// A request, from its head to the end of its answer. Dropped, it is in the journal.
+pub(crate) struct Visit {
+    client: Arc<Client>,
+    line: Option<Line>,
+    /// Among the streams that are under way.
+    place: Option<Place<Closer>>,
+}
+
+impl Visit {
+    pub(crate) fn begin(client: &Arc<Client>, asked: [&str; 3]) -> Self {
+        client.activity.begin();
+        let line = Some(Line::begin(client.address, asked));
+        Self { client: Arc::clone(client), line, place: None }
+    }
+
+    /// It is a stream of HTTP/2. Were the newest refused, a few clients that never read would keep all browsers out.
+    pub(crate) fn count_as_stream(&mut self) {
+        let closer = Closer(Some(Arc::clone(&self.client.activity)));
+        self.place = Some(self.client.shared.streams.enter(self.client.address, closer));
+    }
+
+    pub(crate) fn note(&mut self, change: impl FnOnce(&mut Line)) {
+        if let Some(line) = &mut self.line {
+            change(line);
+        }
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        self.client.activity.end();
+        if let Some(mut closer) = self.place.take().and_then(Place::leave) {
+            closer.0.take();
+        }
+        if let Some(line) = self.line.take() {
+            self.client.shared.journal.note(line);
+        }
+    }
+}
+
+/// Until one side ends it, or it has had its time. What goes wrong with a stranger's connection is told to nobody.
+pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
+    let Ok(address_told) = HeaderValue::try_from(address.to_string()) else { return };
+    let (activity, second) = (Arc::<Activity>::default(), shared.options.second);
+    let stream = Watched(stream, Arc::clone(&activity));
+    let client = Client {
+        shared,
+        address,
+        port,
+        told: [address_told, port.into()],
+        server_name: None,
+        activity: Arc::clone(&activity),
+        upgrade: Mutex::default(),
+    };
+    tokio::select! {
+        biased;
+        _ = open(client, stream) => {}
+        () = activity.overdue(second) => {}
+    }
+}
+
+async fn open(mut client: Client, stream: Watched) -> io::Result<()> {
+    let is_secure = client.shared.routing().ports.get(&client.port).is_some_and(|it| it.is_secure);
+    let stream: Option<Box<dyn Stream>> = match is_secure {
+        true => Box::pin(open_secure(&mut client, stream)).await?,
+        false => Some(Box::new(stream)),
+    };
+    match stream {
+        Some(stream) => speak(Arc::new(client), TokioIo::new(stream)).await,
+        None => Ok(()),
+    }
+}
+
+/// What becomes of TLS for a name.
+enum Way {
+    Ended(Arc<ServerConfig>),
+    Passed(Arc<Action>),
+}
+
+fn way(client: &Client, name: &str) -> Option<Way> {
+    let routing = client.shared.routing();
+    let site = routing.site(client.port, name)?;
+    match &site.door {
+        Door::Terminate(shown) => routing.door(shown).map(Way::Ended),
+        Door::Pass => routing.first(site).map(Way::Passed),
+        Door::Plain => None,
+    }
+}
+
+/// Gives what is inside, if TLS ends here.
+async fn open_secure(
+    client: &mut Client,
+    mut stream: Watched,
+) -> io::Result<Option<Box<dyn Stream>>> {
+    /// A fatal alert, `unrecognized_name` (RFC 6066, 3).
+    const UNKNOWN_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+    let (hello, read) = tls::hello(&mut stream).await?;
+    let name = hello.client_hello().server_name().unwrap_or_default().to_ascii_lowercase();
+    match way(client, &name) {
+        Some(Way::Ended(config)) => {
+            client.server_name = Some(name);
+            let stream = StartHandshake::from_parts(hello, stream).into_stream(config).await?;
+            return Ok(Some(Box::new(stream)));
+        }
+        Some(Way::Passed(action)) => pass(client, &name, &action, (&read, stream)).await?,
+        None => stream.write_all(&UNKNOWN_NAME).await?,
+    }
+    Ok(None)
+}
+
+async fn pass(
+    client: &Client,
+    name: &str,
+    action: &Action,
+    (read, mut stream): (&[u8], Watched),
+) -> io::Result<()> {
+    let mut line = Line::begin(client.address, ["TLS", name, ""]);
+    let backend = action.target(action.draw()).and_then(|target| target.backend.as_ref());
+    let connected = match backend.and_then(|backend| action.pool(backend)) {
+        Some(pool) => pool.connect().await.ok(),
+        None => None,
+    };
+    (line.route, line.endpoint) =
+        (Some(Arc::clone(&action.route)), connected.as_ref().map(|it| it.1));
+    line.status = if connected.is_some() { 200 } else { 502 };
+    client.shared.journal.note(line);
+    let Some((mut endpoint, _)) = connected else { return Ok(()) };
+    client.activity.tunnel();
+    endpoint.write_all(read).await?;
+    join(&mut stream, &mut endpoint).await
+}
+
+async fn speak(client: Arc<Client>, socket: Socket) -> io::Result<()> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().max_buf_size(BUFFER_BYTES).header_read_timeout(None);
+    builder
+        .http2()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX)
+        .max_send_buf_size(BUFFER_BYTES)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(2 * WINDOW_BYTES);
+    let asking = Arc::clone(&client);
+    let service = service_fn(move |request| {
+        let client = Arc::clone(&asking);
+        async move { Ok::<_, Infallible>(request::answer(client, request).await) }
+    });
+    builder.serve_connection_with_upgrades(socket, service).await.map_err(io::Error::other)?;
+    let Some([near, far]) = lock(&client.upgrade).take() else { return Ok(()) };
+    client.activity.tunnel();
+    let (near, far) = tokio::try_join!(near, far).map_err(io::Error::other)?;
+    join(&mut TokioIo::new(near), &mut TokioIo::new(far)).await
+}
+
+async fn join(near: &mut dyn Stream, far: &mut dyn Stream) -> io::Result<()> {
+    copy_bidirectional(near, far).await.map(drop)
+}

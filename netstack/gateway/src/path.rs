@@ -1,0 +1,111 @@
+//! The normal form of a path, in which it is both matched and passed on (RFC 3986, 6.2.2): letters and digits are not escaped, no
+//! segment is `.` or `..`, and none but the last is empty. So no backend reads a path as another than the one that its rule was for.
+
+use std::borrow::Cow;
+
+/// `None` for what is no path, and for what backends differ about: `..` beside an escaped slash, a backslash or a semicolon.
+#[must_use]
+pub fn normal(path: &str) -> Option<Cow<'_, str>> {
+    let rest = path.strip_prefix('/')?;
+    let is_odd = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | b'\\']);
+    if !path.as_bytes().windows(2).any(is_odd) {
+        return Some(path.into());
+    }
+    let rest = unescape_letters(rest)?;
+    let (mut segments, mut is_folder) = (Vec::new(), false);
+    for segment in rest.split('/') {
+        is_folder = matches!(segment, "" | "." | "..");
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            _ if hides_a_step_back(segment) => return None,
+            _ => segments.push(segment),
+        }
+    }
+    segments.extend(is_folder.then_some(""));
+    Some(format!("/{}", segments.join("/")).into())
+}
+
+fn unescape_letters(text: &str) -> Option<String> {
+    let mut pieces = text.split('%');
+    let mut plain = pieces.next()?.to_owned();
+    for piece in pieces {
+        match escaped(piece.as_bytes()).filter(|byte| *byte != 0)? {
+            byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
+                plain.push(byte.into());
+            }
+            byte => plain.push_str(&format!("%{byte:02X}")),
+        }
+        plain.push_str(&piece[2..]);
+    }
+    Some(plain)
+}
+
+/// The byte that the two digits at the beginning stand for.
+fn escaped(digits: &[u8]) -> Option<u8> {
+    let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
+    u8::try_from(digit(0)? * 16 + digit(1)?).ok()
+}
+
+fn hides_a_step_back(segment: &str) -> bool {
+    let parted = segment.replace("%2F", "/").replace("%5C", "/").replace("%3B", ";");
+    parted.split(['/', '\\']).any(|part| part.split(';').next() == Some(".."))
+}
+
+/// A name or a value of a query, as its sender meant it.
+pub(crate) fn unescape(text: &str) -> Vec<u8> {
+    let (mut rest, mut plain) = (text.as_bytes(), Vec::new());
+    while let [byte, behind @ ..] = rest {
+        rest = behind;
+        match (*byte, escaped(behind)) {
+            (b'%', Some(meant)) => {
+                plain.push(meant);
+                rest = &behind[2..];
+            }
+            (b'+', _) => plain.push(b' '),
+            (byte, _) => plain.push(byte),
+        }
+    }
+    plain
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_path_has_one_form_or_is_refused() {
+        for (given, expected) in [
+            ("/", Some("/")),
+            ("/a/b.c/", Some("/a/b.c/")),
+            ("/.well-known/x", Some("/.well-known/x")),
+            ("//a/./b/../c", Some("/a/c")),
+            ("/public/%2e%2E/%61dmin", Some("/admin")),
+            ("/../..", Some("/")),
+            ("/a/b/..", Some("/a/")),
+            ("/group%2fproject/a%20b", Some("/group%2Fproject/a%20b")),
+            ("/public/..%2fadmin", None),
+            ("/public/..;/admin", None),
+            ("/public/a\\..\\..\\admin", None),
+            ("/a%00", None),
+            ("/a%2", None),
+            ("/%%32%65", None),
+            ("*", None),
+        ] {
+            assert_eq!(normal(given).as_deref(), expected, "{given}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_normal_form_stays_and_never_steps_back(path in r"/([/.a;\\%é]|%2[eEf5]){0,12}") {
+            if let Some(once) = normal(&path) {
+                prop_assert_eq!(normal(&once), Some(once.clone()));
+                let plain = unescape(&once);
+                prop_assert!(!plain.split(|byte| b"/\\".contains(byte)).any(|part| part == b".."));
+            }
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! One request: made unambiguous, matched, changed as its rule says, sent on; and its answer.
+
+mod filters;
+mod head;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, LOCATION};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use podium_limits::source;
+
+use crate::backend::{self, Answer, Failure, Lease};
+use crate::body::{Body, Reply};
+use crate::connection::{BUFFER_BYTES, Client, Visit};
+use crate::lock;
+use crate::routing::{Action, below};
+use crate::table::{Backend, Door, Filter};
+
+/// A mirror that takes longer is given up.
+const MIRROR_LIMIT: Duration = Duration::from_secs(10);
+/// In HTTP/2 a line costs its sender a byte, and us a hundred. HTTP/1.1 may have 100; here each cookie is a line.
+const HEADERS_MAX: usize = 256;
+
+/// A request that has found its rule.
+struct Matched<'a> {
+    client: &'a Client,
+    action: &'a Action,
+    /// How much of the path a prefix has matched.
+    prefix_bytes: usize,
+    /// The client's end, if it asks for a WebSocket.
+    upgrade: Option<OnUpgrade>,
+}
+
+type Outcome = Result<(Response<Body>, Option<Lease>), StatusCode>;
+
+pub(crate) async fn answer(client: Arc<Client>, request: Request<Incoming>) -> Response<Reply> {
+    let (mut head, body) = request.into_parts();
+    let host = head::host(&mut head);
+    let asked = [head.method.as_str(), host.as_deref().unwrap_or_default(), head.uri.path()];
+    let mut visit = Visit::begin(&client, asked);
+    let form = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    let is_grpc = form.starts_with(b"application/grpc");
+    let mut deadline = None;
+    let outcome = async {
+        let host = host.ok_or(StatusCode::BAD_REQUEST)?;
+        if head.headers.len() > HEADERS_MAX {
+            return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
+        }
+        if head.version == Version::HTTP_2 {
+            visit.count_as_stream();
+        }
+        let upgrade = head::settle(&mut head)?;
+        let (action, prefix_bytes) = find(&client, &host, &head)?;
+        visit.note(|line| line.route = Some(Arc::clone(&action.route)));
+        let matched = Matched { client: &client, action: &action, prefix_bytes, upgrade };
+        deadline = action.said.timeout.map(|limit| Box::pin(tokio::time::sleep(limit)));
+        let mut followed = pin!(matched.follow(head, Body::of(body), &mut visit));
+        let Some(deadline) = &mut deadline else { return followed.await };
+        tokio::select! {
+            outcome = &mut followed => outcome,
+            () = deadline => Err(StatusCode::GATEWAY_TIMEOUT),
+        }
+    };
+    let outcome: Outcome = outcome.await;
+    let status = outcome.as_ref().map_or_else(|status| *status, |(it, _)| it.status());
+    visit.note(|line| line.status = status.as_u16());
+    let deadline = deadline.filter(|_| outcome.is_ok());
+    let (response, lease) = outcome.unwrap_or_else(|status| (refusal(status, is_grpc), None));
+    response.map(|body| Reply { body, lease, deadline, visit })
+}
+
+fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize), StatusCode> {
+    let routing = client.shared.routing();
+    let site = routing.site(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
+    // Nobody is served under another's certificate, and nothing in the clear that is meant for TLS.
+    let fits = match (&client.server_name, &site.door) {
+        (Some(name), Door::Terminate(_)) => {
+            name == host || routing.site(client.port, name).is_some_and(|it| it.door == site.door)
+        }
+        (None, Door::Plain) => true,
+        _ => false,
+    };
+    if !fits {
+        return Err(StatusCode::MISDIRECTED_REQUEST);
+    }
+    routing.find(site, host, head).ok_or(StatusCode::NOT_FOUND)
+}
+
+impl Matched<'_> {
+    async fn follow(mut self, mut head: Parts, body: Body, visit: &mut Visit) -> Outcome {
+        let (action, drawn) = (self.action, self.action.draw());
+        let target = action.target(drawn);
+        let of_target = target.map(|target| target.filters.as_slice()).unwrap_or_default();
+        let all = [action.said.filters.as_slice(), of_target];
+        head::forward(&mut head, self.client);
+        let redirect = filters::before(all, &mut head, self.client, self.prefix_bytes)?;
+        let (mut response, lease) = match redirect {
+            Some((status, location)) => {
+                let mut response = Response::new(Body::EMPTY);
+                *response.status_mut() = status;
+                response.headers_mut().insert(LOCATION, location);
+                (response, None)
+            }
+            None => {
+                let backend = target.and_then(|target| target.backend.as_ref());
+                let backend = backend.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
+                let mut request = Request::from_parts(head, body);
+                for filter in all.into_iter().flatten() {
+                    if let Filter::Mirror(mirror, some, of) = filter
+                        // Another even spread, so that it is not one target's requests that are copied.
+                        && below(*of, drawn.wrapping_mul(4099)) < *some
+                    {
+                        Box::pin(self.mirror(mirror, &mut request)).await?;
+                    }
+                }
+                self.send(backend, request, visit).await?
+            }
+        };
+        filters::behind(all, response.headers_mut());
+        Ok((response, lease))
+    }
+
+    /// Sends a copy, if the request is small and there is room for one.
+    async fn mirror(
+        &mut self,
+        to: &Backend,
+        request: &mut Request<Body>,
+    ) -> Result<(), StatusCode> {
+        let gathered = request.body_mut().gather(BUFFER_BYTES as u64).await;
+        gathered.map_err(|_| StatusCode::BAD_REQUEST)?;
+        let share = self.client.shared.copies.take(source(self.client.address), 1);
+        let pool = self.action.pool(to).cloned();
+        if let (Some(mut copy), Some(share), Some(pool)) = (backend::copy(request), share, pool) {
+            head::address(&mut copy, to.is_http2)?;
+            tokio::spawn(tokio::time::timeout(MIRROR_LIMIT, async move {
+                let (_share, answer) = (share, pool.send(copy).await.ok()?);
+                Body::of(answer.response.into_body()).gather(BUFFER_BYTES as u64).await.ok()?;
+                answer.lease.map(Lease::release)
+            }));
+        }
+        Ok(())
+    }
+
+    async fn send(
+        &mut self,
+        to: &Backend,
+        mut request: Request<Body>,
+        visit: &mut Visit,
+    ) -> Outcome {
+        let pool = self.action.pool(to).ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
+        let upgrade = self.upgrade.take().filter(|_| !to.is_http2);
+        if upgrade.is_some() {
+            head::ask_for_websocket(request.headers_mut());
+        }
+        head::address(&mut request, to.is_http2)?;
+        let Answer { mut response, from, mut lease } =
+            pool.send(request).await.map_err(|failure| match failure {
+                Failure::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
+                Failure::Broken => StatusCode::BAD_GATEWAY,
+            })?;
+        visit.note(|line| line.endpoint = Some(from));
+        head::drop_hop_by_hop(response.headers_mut());
+        *response.version_mut() = Version::HTTP_11;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let near = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
+            *lock(&self.client.upgrade) = Some([near, hyper::upgrade::on(&mut response)]);
+            head::ask_for_websocket(response.headers_mut());
+            lease = None;
+        }
+        Ok((response.map(Body::of), lease))
+    }
+}
+
+/// An answer of the gateway's own; to a call of gRPC in its words.
+fn refusal(status: StatusCode, is_grpc: bool) -> Response<Body> {
+    let (mut response, reason) = (Response::new(Body::EMPTY), status.canonical_reason());
+    let reason = reason.unwrap_or_default();
+    if is_grpc {
+        let code = match status {
+            StatusCode::NOT_FOUND => "12",
+            StatusCode::GATEWAY_TIMEOUT => "4",
+            StatusCode::BAD_REQUEST => "13",
+            _ => "14",
+        };
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert("grpc-status", HeaderValue::from_static(code));
+        headers.insert("grpc-message", HeaderValue::from_static(reason));
+    } else {
+        *response.status_mut() = status;
+        *response.body_mut() = Body::Whole(Bytes::from(format!("{} {reason}\n", status.as_u16())));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    }
+    response
+}

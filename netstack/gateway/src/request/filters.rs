@@ -1,0 +1,120 @@
+//! What filters do to a request and to its answer.
+
+use http::header::{HOST, HeaderName};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, StatusCode};
+
+use super::head;
+use crate::connection::Client;
+use crate::table::{Edit, Filter, NewPath, Redirect};
+
+/// Of what only a table that nobody has checked can hold.
+const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
+
+/// Changes a request. Gives the status and the location of a redirect, if it is not to be sent on.
+pub(super) fn before(
+    filters: [&[Filter]; 2],
+    head: &mut Parts,
+    client: &Client,
+    prefix_bytes: usize,
+) -> Result<Option<(StatusCode, HeaderValue)>, StatusCode> {
+    let mut rewritten = None;
+    for filter in filters.into_iter().flatten() {
+        match filter {
+            Filter::Request(edits) => edit(edits, &mut head.headers),
+            Filter::Rewrite(place) => {
+                if let Some(host) = &place.host {
+                    head.headers.insert(HOST, host.parse().map_err(|_| BROKEN)?);
+                }
+                rewritten = place.path.as_ref().or(rewritten);
+            }
+            Filter::Redirect(redirect) => {
+                let status = StatusCode::from_u16(redirect.status).map_err(|_| BROKEN)?;
+                return Ok(Some((status, location(redirect, head, client, prefix_bytes)?)));
+            }
+            Filter::Response(_) | Filter::Mirror(..) => {}
+        }
+    }
+    if let Some(new) = rewritten {
+        head.uri = head::with_path(&head.uri, &replace(head.uri.path(), new, prefix_bytes))?;
+    }
+    Ok(None)
+}
+
+/// Changes the headers of an answer.
+pub(super) fn behind(filters: [&[Filter]; 2], headers: &mut HeaderMap) {
+    for filter in filters.into_iter().flatten() {
+        if let Filter::Response(edits) = filter {
+            edit(edits, headers);
+        }
+    }
+}
+
+fn edit(edits: &[Edit], headers: &mut HeaderMap) {
+    for edit in edits {
+        let (name, value) = match edit {
+            Edit::Remove(name) => {
+                headers.remove(name.as_str());
+                continue;
+            }
+            Edit::Set(name, value) | Edit::Add(name, value) => (name, value),
+        };
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse()) {
+            if matches!(edit, Edit::Set(..)) {
+                headers.insert(name, value);
+            } else {
+                headers.append(name, value);
+            }
+        }
+    }
+}
+
+fn replace(path: &str, new: &NewPath, prefix_bytes: usize) -> String {
+    let path = match new {
+        NewPath::Whole(path) => path.clone(),
+        NewPath::Prefix(prefix) => {
+            [prefix.trim_end_matches('/'), path.get(prefix_bytes..).unwrap_or_default()].concat()
+        }
+    };
+    if path.is_empty() { "/".to_owned() } else { path }
+}
+
+fn location(
+    redirect: &Redirect,
+    head: &Parts,
+    client: &Client,
+    prefix_bytes: usize,
+) -> Result<HeaderValue, StatusCode> {
+    let asked = head.headers.get(HOST).and_then(|host| head::name(host.to_str().ok()?));
+    let host = redirect.place.host.as_deref().or(asked).filter(|host| !host.is_empty());
+    let host = host.ok_or(StatusCode::BAD_REQUEST)?;
+    let is_secure = redirect.is_secure.unwrap_or(client.server_name.is_some());
+    let (scheme, usual) = if is_secure { ("https", 443) } else { ("http", 80) };
+    let port = redirect.port.unwrap_or(redirect.is_secure.map_or(client.port, |_| usual));
+    let port = if port == usual { String::new() } else { format!(":{port}") };
+    let uri = match &redirect.place.path {
+        Some(new) => head::with_path(&head.uri, &replace(head.uri.path(), new, prefix_bytes))?,
+        None => head.uri.clone(),
+    };
+    format!("{scheme}://{host}{port}{uri}").parse().map_err(|_| BROKEN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_is_replaced_by_whole_segments() {
+        for (path, prefix, new, expected) in [
+            ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
+            ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),
+            ("/foo", "/foo", "/xyz", "/xyz"),
+            ("/foo/", "/foo", "/xyz", "/xyz/"),
+            ("/foo/bar", "/foo", "", "/bar"),
+            ("/foo", "/foo", "/", "/"),
+            ("/bar", "", "/xyz", "/xyz/bar"),
+        ] {
+            assert_eq!(replace(path, &NewPath::Prefix(new.into()), prefix.len()), expected);
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The head of a request, so that no backend can read it otherwise than the gateway has (RFC 9110, 7.6; RFC 9112, 3.2 and 6).
+//!
+//! Between [`host`] and [`address`] a request has one form whatever its version: one `Host`, and a path for its URI.
+
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderName, TE, TRANSFER_ENCODING, UPGRADE,
+};
+use http::request::Parts;
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, Version};
+use hyper::body::Body as _;
+use hyper::upgrade::OnUpgrade;
+
+use crate::body::Body;
+use crate::connection::Client;
+use crate::table::names_a_hop;
+
+/// The longest name that DNS has.
+const HOST_BYTES_MAX: usize = 253;
+/// Where backends are told who has asked; what a client says there is not believed.
+static FORWARDED: [HeaderName; 5] = [
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-real-ip"),
+    HeaderName::from_static("x-forwarded-port"),
+    HeaderName::from_static("x-forwarded-proto"),
+    HeaderName::from_static("x-forwarded-host"),
+];
+
+/// The host that is asked for, in lower case and without a port; none if that is in doubt.
+pub(super) fn host(head: &mut Parts) -> Option<String> {
+    if let Some(authority) = head.uri.authority() {
+        head.headers.insert(HOST, HeaderValue::from_str(authority.as_str()).ok()?);
+    }
+    let mut said = head.headers.get_all(HOST).into_iter();
+    match (said.next(), said.next()) {
+        (Some(said), None) => Some(name(said.to_str().ok()?)?.to_ascii_lowercase()),
+        (None, _) if head.version == Version::HTTP_10 => Some(String::new()),
+        _ => None,
+    }
+}
+
+/// Of an authority, what is before the port.
+pub(super) fn name(authority: &str) -> Option<&str> {
+    let name = match authority.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => authority,
+    };
+    let is_valid = match name.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)),
+    };
+    (is_valid && name.len() <= HOST_BYTES_MAX).then(|| name.strip_suffix('.').unwrap_or(name))
+}
+
+/// Takes out what is for this hop alone, and brings the path into its normal form. Gives the client's end of a WebSocket, if it asks for one.
+pub(super) fn settle(head: &mut Parts) -> Result<Option<OnUpgrade>, StatusCode> {
+    let mut codings = head.headers.get_all(TRANSFER_ENCODING).into_iter();
+    if head.method == Method::CONNECT || codings.any(|it| !is(it, "chunked")) {
+        return Err(StatusCode::NOT_IMPLEMENTED);
+    }
+    // Other protocols, h2c above all, would carry requests past the rules.
+    let wants_websocket = head.headers.get(UPGRADE).is_some_and(|it| is(it, "websocket"));
+    let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| wants_websocket);
+    let takes_trailers = head.headers.get(TE).is_some_and(|it| is(it, "trailers"));
+    drop_hop_by_hop(&mut head.headers);
+    if takes_trailers {
+        head.headers.insert(TE, HeaderValue::from_static("trailers"));
+    }
+    let path = crate::path::normal(head.uri.path()).ok_or(StatusCode::BAD_REQUEST)?;
+    if path != head.uri.path() {
+        head.uri = with_path(&head.uri, &path)?;
+    } else if head.uri.authority().is_some() {
+        head.uri = path_and_query(&head.uri).into();
+    }
+    Ok(upgrade)
+}
+
+fn is(value: &HeaderValue, word: &str) -> bool {
+    value.as_bytes().eq_ignore_ascii_case(word.as_bytes())
+}
+
+fn path_and_query(uri: &Uri) -> PathAndQuery {
+    uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"))
+}
+
+/// Another path, and the same query.
+pub(super) fn with_path(uri: &Uri, path: &str) -> Result<Uri, StatusCode> {
+    let text = uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
+    PathAndQuery::try_from(text).map(Uri::from).map_err(|_| StatusCode::BAD_REQUEST)
+}
+
+/// Of a request or an answer.
+pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
+    let mut names: Vec<HeaderName> =
+        headers.keys().filter(|name| names_a_hop(name.as_str())).cloned().collect();
+    if names.is_empty() {
+        return;
+    }
+    let listed = headers.get_all(CONNECTION).into_iter().filter_map(|it| it.to_str().ok());
+    let listed = listed.flat_map(|list| list.split(',')).map(str::trim);
+    let listed = listed.filter(|name| headers.contains_key(*name));
+    names.extend(listed.filter_map(|it| it.parse::<HeaderName>().ok()).filter(|it| *it != HOST));
+    if headers.contains_key(TRANSFER_ENCODING) {
+        names.push(CONTENT_LENGTH);
+    }
+    for name in names {
+        headers.remove(name);
+    }
+}
+
+/// Says who has asked, and how.
+pub(super) fn forward(head: &mut Parts, client: &Client) {
+    let ([address, port], headers) = (&client.told, &mut head.headers);
+    // Servers of CGI read an underscore as a hyphen, and `Proxy` as their own way out.
+    let is_claim = |name: &&HeaderName| {
+        let name = name.as_str();
+        matches!(name, "forwarded" | "proxy" | "x_real_ip" | "x-real_ip" | "x_real-ip")
+            || name.starts_with("x-forwarded")
+            || name.starts_with("x_forwarded")
+    };
+    for name in headers.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+    let scheme = if client.server_name.is_some() { "https" } else { "http" };
+    let host = headers.entry(HOST).or_insert_with(|| HeaderValue::from_static("")).clone();
+    let scheme = HeaderValue::from_static(scheme);
+    let values = [address.clone(), address.clone(), port.clone(), scheme, host];
+    headers.reserve(values.len());
+    for (name, value) in FORWARDED.iter().zip(values) {
+        headers.insert(name, value);
+    }
+}
+
+/// Of a request, or of the answer that agrees.
+pub(super) fn ask_for_websocket(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+/// Brings a request into the form of the backend's version.
+pub(super) fn address(request: &mut Request<Body>, is_http2: bool) -> Result<(), StatusCode> {
+    if is_http2 {
+        let host = request.headers_mut().remove(HOST).ok_or(StatusCode::BAD_REQUEST)?;
+        let host = Authority::try_from(host.as_bytes()).map_err(|_| StatusCode::BAD_REQUEST)?;
+        let uri = Uri::builder().scheme("http").authority(host);
+        let uri = uri.path_and_query(path_and_query(request.uri())).build();
+        *request.uri_mut() = uri.map_err(|_| StatusCode::BAD_REQUEST)?;
+        *request.version_mut() = Version::HTTP_2;
+        return Ok(());
+    }
+    // The length is that of the body as it is read here, whatever was said.
+    let (is_empty, bytes) = (request.body().is_end_stream(), request.body().size_hint().exact());
+    let was_http2 = std::mem::replace(request.version_mut(), Version::HTTP_11) == Version::HTTP_2;
+    let headers = request.headers_mut();
+    match (headers.remove(CONTENT_LENGTH), is_empty, bytes) {
+        (None, true, _) => None,
+        (Some(_), true, _) => headers.insert(CONTENT_LENGTH, 0.into()),
+        (_, false, Some(bytes)) => headers.insert(CONTENT_LENGTH, bytes.into()),
+        (_, false, None) => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
+    };
+    // RFC 9113, 8.2.3
+    if was_http2 && headers.get_all(COOKIE).iter().nth(1).is_some() {
+        let crumbs: Vec<&[u8]> =
+            headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let joined = HeaderValue::from_bytes(&crumbs.join(&b"; "[..]));
+        headers.insert(COOKIE, joined.map_err(|_| StatusCode::BAD_REQUEST)?);
+    }
+    Ok(())
+}

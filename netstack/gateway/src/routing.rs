@@ -1,0 +1,191 @@
+//! A table, made ready for requests. What is dear to make is taken over from the one before: keys, expressions, connections.
+//!
+//! What cannot be made of a table fits no request; whoever wrote the table has checked it by the same functions.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use http::request::Parts;
+use regex_automata::meta::Regex;
+use rustls::ServerConfig;
+use rustls::server::StoresServerSessions;
+use rustls::sign::CertifiedKey;
+
+use crate::backend::Pool;
+use crate::table::{
+    self, Backend, Certificate, Condition, Door, Filter, Site, Table, Target, Text, covering,
+};
+use crate::{path, tls};
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Routing {
+    pub(crate) ports: BTreeMap<u16, table::Port>,
+    rules: Vec<table::Rule>,
+    actions: Vec<Arc<Action>>,
+    /// By the names of backends.
+    pub(crate) pools: BTreeMap<String, Arc<Pool>>,
+    expressions: HashMap<String, Regex>,
+    keys: HashMap<Certificate, Arc<CertifiedKey>>,
+    doors: BTreeMap<Vec<usize>, Arc<ServerConfig>>,
+}
+
+/// All that a request needs of the routing, which it so does not keep alive.
+pub(crate) struct Action {
+    pub(crate) route: Arc<str>,
+    pub(crate) said: table::Action,
+    pools: BTreeMap<String, Arc<Pool>>,
+    turn: AtomicU32,
+}
+
+impl Routing {
+    /// What follows this one.
+    pub(crate) fn next(&self, table: Table, sessions: &Arc<dyn StoresServerSessions>) -> Self {
+        let Table { ports, rules, actions, certificates } = table;
+        let mut next = Self::default();
+        for said in actions {
+            let mut pools = BTreeMap::new();
+            for Backend { name, .. } in backends(&said) {
+                let known = || self.pools.get(name).cloned().unwrap_or_default();
+                let pool = next.pools.entry(name.clone()).or_insert_with(known);
+                pools.insert(name.clone(), Arc::clone(pool));
+            }
+            let (route, turn) = (said.route.as_str().into(), AtomicU32::new(0));
+            next.actions.push(Arc::new(Action { route, said, pools, turn }));
+        }
+        for pattern in rules.iter().flat_map(|rule| &rule.conditions).filter_map(pattern) {
+            let made = self.expressions.get(pattern).cloned();
+            let made = made.or_else(|| table::expression(pattern).ok());
+            next.expressions.extend(made.map(|made| (pattern.to_owned(), made)));
+        }
+        for certificate in &certificates {
+            let made = self.keys.get(certificate).cloned();
+            let made = made.or_else(|| tls::certified(certificate).ok().map(Arc::new));
+            next.keys.extend(made.map(|made| (certificate.clone(), made)));
+        }
+        for site in ports.values().flat_map(|port| port.sites.values()) {
+            if let Door::Terminate(shown) = &site.door
+                && !next.doors.contains_key(shown)
+            {
+                let keys = shown.iter().filter_map(|at| next.keys.get(certificates.get(*at)?));
+                let config = tls::config(keys.cloned().collect(), sessions);
+                next.doors.extend(config.map(|config| (shown.clone(), config)));
+            }
+        }
+        Self { ports, rules, ..next }
+    }
+
+    /// The names of all routes.
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &str> {
+        self.actions.iter().map(|action| &*action.route)
+    }
+
+    /// The site of a host, which is in lower case.
+    pub(crate) fn site(&self, port: u16, host: &str) -> Option<&Site> {
+        let sites = &self.ports.get(&port)?.sites;
+        covering(host).find_map(|host| sites.get(&*host))
+    }
+
+    /// How TLS is ended with these certificates.
+    pub(crate) fn door(&self, shown: &[usize]) -> Option<Arc<ServerConfig>> {
+        self.doors.get(shown).cloned()
+    }
+
+    /// What is done with connections that are passed through.
+    pub(crate) fn first(&self, site: &Site) -> Option<Arc<Action>> {
+        self.actions.get(self.rules.get(*site.rules.first()?)?.action).cloned()
+    }
+
+    /// What is done with a request, and how many bytes of its path a prefix has matched.
+    pub(crate) fn find(
+        &self,
+        site: &Site,
+        host: &str,
+        head: &Parts,
+    ) -> Option<(Arc<Action>, usize)> {
+        let mut rules = site.rules.iter().filter_map(|at| self.rules.get(*at));
+        let rule =
+            rules.find(|rule| rule.conditions.iter().all(|it| self.holds(it, host, head)))?;
+        let prefix = rule.conditions.iter().find_map(|condition| match condition {
+            Condition::Prefix(prefix) => Some(prefix.len()),
+            _ => None,
+        });
+        Some((Arc::clone(self.actions.get(rule.action)?), prefix.unwrap_or_default()))
+    }
+
+    fn holds(&self, condition: &Condition, host: &str, head: &Parts) -> bool {
+        match condition {
+            Condition::Dots(dots) => host.matches('.').count() == *dots,
+            Condition::Path(text) => self.is(text, head.uri.path().as_bytes()),
+            Condition::Prefix(prefix) => {
+                let rest = head.uri.path().strip_prefix(prefix.as_str());
+                rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            }
+            Condition::Method(method) => head.method.as_str() == method,
+            Condition::Header(name, text) => {
+                // Lines of one name are one list (RFC 9110, 5.3).
+                let lines = head.headers.get_all(name.as_str()).into_iter();
+                let lines: Vec<&[u8]> = lines.map(http::HeaderValue::as_bytes).collect();
+                !lines.is_empty() && self.is(text, &lines.join(&b','))
+            }
+            Condition::Query(name, text) => {
+                let pairs = head.uri.query().unwrap_or_default().split('&');
+                let mut pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+                let found = pairs.find(|(key, _)| path::unescape(key) == name.as_bytes());
+                found.is_some_and(|(_, value)| self.is(text, &path::unescape(value)))
+            }
+        }
+    }
+
+    fn is(&self, text: &Text, given: &[u8]) -> bool {
+        match text {
+            Text::Exact(text) => text.as_bytes() == given,
+            Text::Like(like) => self.expressions.get(like).is_some_and(|it| it.is_match(given)),
+        }
+    }
+}
+
+impl Action {
+    /// The next of numbers that are spread evenly over all there are, however few are drawn: steps of the golden ratio.
+    pub(crate) fn draw(&self) -> u32 {
+        self.turn.fetch_add(0x9E37_79B9, Ordering::Relaxed)
+    }
+
+    /// The target that a drawn number stands for.
+    pub(crate) fn target(&self, drawn: u32) -> Option<&Target> {
+        let total = self.said.targets.iter().fold(0, |sum, it| it.weight.saturating_add(sum));
+        let (point, mut behind) = (below(total, drawn), 0);
+        self.said.targets.iter().find(|target| {
+            behind = target.weight.saturating_add(behind);
+            point < behind
+        })
+    }
+
+    pub(crate) fn pool(&self, backend: &Backend) -> Option<&Arc<Pool>> {
+        self.pools.get(&backend.name)
+    }
+}
+
+/// A drawn number as one below a bound.
+pub(crate) fn below(bound: u32, drawn: u32) -> u32 {
+    ((u64::from(bound) * u64::from(drawn)) >> 32) as u32
+}
+
+fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {
+    let filters = action.filters.iter().chain(action.targets.iter().flat_map(|it| &it.filters));
+    let mirrors = filters.filter_map(|filter| match filter {
+        Filter::Mirror(backend, ..) => Some(backend),
+        _ => None,
+    });
+    action.targets.iter().filter_map(|target| target.backend.as_ref()).chain(mirrors)
+}
+
+fn pattern(condition: &Condition) -> Option<&str> {
+    match condition {
+        Condition::Path(Text::Like(pattern))
+        | Condition::Header(_, Text::Like(pattern))
+        | Condition::Query(_, Text::Like(pattern)) => Some(pattern),
+        _ => None,
+    }
+}

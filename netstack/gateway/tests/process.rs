@@ -1,0 +1,66 @@
+//! The process, with its privileges given up for real. This program is started again to be it.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use podium_gateway::control::{Order, Remote};
+use podium_gateway::table::{Endpoints, Port, Table};
+
+const SOCKET: &str = "PODIUM_GATEWAY_SOCKET";
+const NAME: &str = "the_process_outlives_who_has_told_it_and_ends_without_a_table";
+const USER: u32 = 65_480;
+/// Below those that anybody may have, and assigned to nothing.
+const PORT: u16 = 1003;
+
+#[test]
+fn the_process_outlives_who_has_told_it_and_ends_without_a_table() {
+    if let Some(socket) = std::env::var_os(SOCKET) {
+        podium_gateway::process::run(&PathBuf::from(socket), USER).expect("served");
+        std::process::exit(0);
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let socket = folder.path().join("gateway.sock");
+    let mut command = Command::new(std::env::current_exe().expect("this program"));
+    command.args([NAME, "--quiet"]).env(SOCKET, &socket).stdout(Stdio::piped());
+    let mut child = command.spawn().expect("started");
+    let mut said =
+        BufReader::new(child.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+    said.by_ref().skip_while(|line| !line.starts_with("running")).nth(1).expect("it listens");
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.expect("a runtime");
+    let ask = |order: Order| {
+        runtime
+            .block_on(async { Remote::find(&socket).await.expect("there").ask(&order).await })
+            .expect("an answer")
+    };
+    let table = Table { ports: [(PORT, Port::default())].into(), ..Table::default() };
+    assert_eq!(ask(Order::Serve(table, Endpoints::new())), "");
+    drop(
+        TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))
+            .expect("a low port, though nobody is connected"),
+    );
+    assert!(ask(Order::Metrics).contains("podium_gateway_listening{port=\"1003\"} 1\n"));
+
+    let process = PathBuf::from(format!("/proc/{}", child.id()));
+    let root = process.join("root").metadata().expect("its root");
+    assert_eq!(
+        root.ino(),
+        socket.with_extension("root").metadata().expect("the empty folder").ino()
+    );
+    let threads = process.join("task").read_dir().expect("its threads").flatten();
+    let threads: Vec<String> =
+        threads.filter_map(|it| std::fs::read_to_string(it.path().join("status")).ok()).collect();
+    let serving: Vec<_> =
+        threads.iter().filter(|status| status.starts_with("Name:\ttokio")).collect();
+    let is_confined = |it: &&String| {
+        it.contains("Uid:\t65480\t65480\t65480") && it.contains("CapPrm:\t0000000000000400")
+    };
+    assert!(!serving.is_empty() && serving.iter().all(is_confined), "{threads:?}");
+
+    ask(Order::Serve(Table::default(), Endpoints::new()));
+    assert!(child.wait().expect("its end").success());
+}

@@ -1,0 +1,115 @@
+//! Addresses that the kernel answers ARP and NDP for without having them (RFC 1027; RFC 4861, 7.2.8), and asking who else does.
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+
+use super::{ENOENT, ESRCH, Netlink, NetlinkError, family};
+
+/// An address as the neighbours on one link ask for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OnLink {
+    /// The address.
+    pub address: IpAddr,
+    /// The index of the link.
+    pub link: u32,
+}
+
+impl Netlink {
+    /// All that the kernel answers for.
+    ///
+    /// # Errors
+    /// [`NetlinkError`].
+    pub fn proxies(&mut self) -> Result<Vec<OnLink>, NetlinkError> {
+        let mut message = NeighbourMessage::default();
+        message.header.flags = NeighbourFlags::Proxy;
+        let request = RouteNetlinkMessage::GetNeighbour(message);
+        let answers = self.call(request, NLM_F_DUMP, "listing what is answered for")?;
+        Ok(answers.iter().filter_map(entry).map(|(place, _)| place).collect())
+    }
+
+    /// Has the kernel answer, until the link goes down. It does so only where it forwards: for IPv4 if the address is routed to another
+    /// link, for IPv6 with `proxy_ndp`.
+    ///
+    /// # Errors
+    /// [`NetlinkError`].
+    pub fn add_proxy(&mut self, place: OnLink) -> Result<(), NetlinkError> {
+        self.add_entry(place, NeighbourFlags::Proxy, "answering for")
+    }
+
+    /// Has it answer no more.
+    ///
+    /// # Errors
+    /// [`NetlinkError`].
+    pub fn delete_proxy(&mut self, place: OnLink) -> Result<(), NetlinkError> {
+        self.delete_entry(place, NeighbourFlags::Proxy)
+    }
+
+    /// Forgets who had an address, and asks the link anew: see [`Netlink::answers`].
+    ///
+    /// # Errors
+    /// [`NetlinkError`].
+    pub fn ask_for(&mut self, place: OnLink) -> Result<(), NetlinkError> {
+        self.delete_entry(place, NeighbourFlags::empty())?;
+        self.add_entry(place, NeighbourFlags::Use, "asking for")
+    }
+
+    /// Which hardware addresses have lately answered for which addresses.
+    ///
+    /// # Errors
+    /// [`NetlinkError`].
+    pub fn answers(&mut self) -> Result<Vec<(OnLink, [u8; 6])>, NetlinkError> {
+        let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+        let answers = self.call(request, NLM_F_DUMP, "listing the neighbours")?;
+        let entries = answers.iter().filter_map(entry);
+        let reached = entries.filter(|(_, it)| it.header.state == NeighbourState::Reachable);
+        let mac = |attribute: &NeighbourAttribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(bytes) => bytes.as_slice().try_into().ok(),
+            _ => None,
+        };
+        let answer = |(place, it): (OnLink, &NeighbourMessage)| {
+            Some((place, it.attributes.iter().find_map(mac)?))
+        };
+        Ok(reached.filter_map(answer).collect())
+    }
+
+    fn add_entry(
+        &mut self,
+        place: OnLink,
+        kind: NeighbourFlags,
+        doing: &str,
+    ) -> Result<(), NetlinkError> {
+        let doing = format!("{doing} {} on link {}", place.address, place.link);
+        let message = RouteNetlinkMessage::NewNeighbour(message(place, kind));
+        self.call(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &doing).map(drop)
+    }
+
+    fn delete_entry(&mut self, place: OnLink, kind: NeighbourFlags) -> Result<(), NetlinkError> {
+        let doing = format!("forgetting {} on link {}", place.address, place.link);
+        let message = RouteNetlinkMessage::DelNeighbour(message(place, kind));
+        self.call_unless(message, NLM_F_ACK, &doing, &[ESRCH, ENOENT])
+    }
+}
+
+fn message(place: OnLink, kind: NeighbourFlags) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family(place.address);
+    message.header.ifindex = place.link;
+    message.header.flags = kind;
+    message.attributes.push(NeighbourAttribute::Destination(place.address.into()));
+    message
+}
+
+fn entry(message: &RouteNetlinkMessage) -> Option<(OnLink, &NeighbourMessage)> {
+    let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
+    let address = message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(it)) => Some(IpAddr::V4(*it)),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(it)) => Some(IpAddr::V6(*it)),
+        _ => None,
+    })?;
+    Some((OnLink { address, link: message.header.ifindex }, message))
+}

@@ -1,0 +1,276 @@
+//! The rig's router: it joins subnets, hides some behind NAT, and advertises IPv6.
+//!
+//! ```text
+//!  subnet 0   10.77.0.0/24   fd77::/64         the gateway is here, and hears DHCP from everywhere
+//!  subnet N   10.77.N.0/24   fd77:0:0:N::/64   the router is 10.77.N.254, fd77:0:0:N::1 and fe80::1
+//!  behind NAT seen as 192.0.2.N, no IPv6       but the gateway sees machines as they are, so that a test can reach them
+//! ```
+//!
+//! Pure: a frame and the time in, frames out. It knows the subnets and nothing else: a packet for a pod's or a Service's address is lost
+//! here, as at any router that nobody has told of them. Where an address is, it learns by ARP and neighbour discovery (RFC 826, 4861),
+//! unasked announcements included.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use smoltcp::wire::{
+    ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol, IpProtocol,
+    Ipv4Packet, UdpPacket,
+};
+
+use crate::{MacAddress, PortId, SwitchConfig};
+
+mod ipv6;
+mod nat;
+
+use nat::Nat;
+
+/// The last number of the router's address on every subnet.
+const LAST_NUMBER: u8 = 254;
+/// A machine that begins to listen late, or is thawed, does not ask.
+const ADVERTISEMENT_PERIOD: Duration = Duration::from_secs(10);
+/// A VM that invents addresses must not grow the table without end.
+const NEIGHBOURS_MAX: usize = 4096;
+const EVERYBODY: MacAddress = MacAddress([0xff; 6]);
+/// Those of DHCP's servers and clients.
+const DHCP_PORTS: [u16; 2] = [67, 68];
+
+/// What the router does beside joining subnets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routing {
+    /// Whether it has IPv6.
+    pub ipv6: bool,
+    /// The subnets behind NAT, by the third number of their addresses.
+    pub translated: BTreeSet<u8>,
+}
+
+/// A frame that the router sends, and by which port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Its own question or answer.
+    Own(PortId, Vec<u8>),
+    /// What it has received, passed on.
+    Passed(PortId, Vec<u8>),
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct Router {
+    gateway: Ipv4Addr,
+    /// Of each port; the gateway's is the last.
+    subnets: Vec<u8>,
+    routing: Routing,
+    neighbours: BTreeMap<IpAddr, (PortId, MacAddress)>,
+    nat: Nat,
+    advertisement_due: Duration,
+}
+
+/// Who has sent a frame.
+#[derive(Clone, Copy, Debug)]
+struct Sender {
+    port: PortId,
+    card: MacAddress,
+    subnet: u8,
+}
+
+/// The router's address on the subnet of this one.
+pub(crate) fn beside(address: Ipv4Addr) -> Ipv4Addr {
+    let [a, b, subnet, _] = address.octets();
+    Ipv4Addr::new(a, b, subnet, LAST_NUMBER)
+}
+
+/// Whether some port is not on the gateway's subnet.
+pub(crate) fn has_subnets(config: &SwitchConfig) -> bool {
+    config.ports.iter().any(|port| beside(port.address) != beside(config.gateway))
+}
+
+impl Router {
+    /// The router's card on every subnet: locally administered, and no VM's.
+    pub const CARD: MacAddress = MacAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xfe]);
+
+    /// The router of a switch; none if it would have nothing to do.
+    #[must_use]
+    pub fn of(config: &SwitchConfig) -> Option<Self> {
+        let addresses = config.ports.iter().map(|port| port.address).chain([config.gateway]);
+        (config.routing.ipv6 || has_subnets(config)).then(|| Self {
+            gateway: config.gateway,
+            subnets: addresses.map(|address| address.octets()[2]).collect(),
+            routing: config.routing.clone(),
+            neighbours: BTreeMap::new(),
+            nat: Nat::default(),
+            advertisement_due: Duration::ZERO,
+        })
+    }
+
+    /// Whether a frame of one port is on the wire of another.
+    #[must_use]
+    pub fn lets_hear(&self, from: PortId, to: PortId, frame: &[u8]) -> bool {
+        let with_gateway = [from.0, to.0].contains(&(self.subnets.len() - 1));
+        self.subnets.get(from.0) == self.subnets.get(to.0) || (with_gateway && is_dhcp_call(frame))
+    }
+
+    /// Hears a frame that came in by a port, for whomever it is.
+    pub fn receive(&mut self, now: Duration, port: PortId, frame: &[u8]) -> Vec<Output> {
+        let (Ok(frame), Some(&subnet)) =
+            (EthernetFrame::new_checked(frame), self.subnets.get(port.0))
+        else {
+            return Vec::new();
+        };
+        let from = Sender { port, card: MacAddress(frame.src_addr().0), subnet };
+        let is_for_it = frame.dst_addr().0 == Self::CARD.0;
+        let is_heard = is_for_it || frame.dst_addr().is_multicast();
+        match frame.ethertype() {
+            EthernetProtocol::Arp if is_heard => self.hear_arp(from, frame.payload()),
+            EthernetProtocol::Ipv4 if is_for_it => self.route(now, from, frame.payload()),
+            EthernetProtocol::Ipv6 if is_heard && self.has_ipv6(subnet) => {
+                self.hear_ipv6(from, is_for_it, frame.payload())
+            }
+            _ => None,
+        }
+        .unwrap_or_default()
+    }
+
+    /// The advertisements that are due.
+    pub fn advertise(&mut self, now: Duration) -> Vec<(PortId, Vec<u8>)> {
+        if self.next_advertisement().is_none_or(|due| now < due) {
+            return Vec::new();
+        }
+        self.advertisement_due = now + ADVERTISEMENT_PERIOD;
+        let vms = self.subnets.iter().take(self.subnets.len() - 1).enumerate();
+        let listening = vms.filter(|(_, subnet)| self.has_ipv6(**subnet));
+        listening.map(|(port, subnet)| (PortId(port), ipv6::advertisement(*subnet))).collect()
+    }
+
+    /// When [`Router::advertise`] has something to say next.
+    #[must_use]
+    pub fn next_advertisement(&self) -> Option<Duration> {
+        self.routing.ipv6.then_some(self.advertisement_due)
+    }
+
+    fn hear_arp(&mut self, from: Sender, packet: &[u8]) -> Option<Vec<Output>> {
+        let arp = ArpRepr::parse(&ArpPacket::new_checked(packet).ok()?).ok()?;
+        let ArpRepr::EthernetIpv4 { operation, source_protocol_addr, target_protocol_addr, .. } =
+            arp
+        else {
+            return None;
+        };
+        self.learn(source_protocol_addr.into(), from);
+        let own = self.own_address(from.subnet);
+        let reply = || arp_frame(ArpOperation::Reply, own, (from.card, source_protocol_addr));
+        let is_asked = operation == ArpOperation::Request && target_protocol_addr == own;
+        is_asked.then(|| vec![Output::Own(from.port, reply())])
+    }
+
+    fn route(&mut self, now: Duration, from: Sender, packet: &[u8]) -> Option<Vec<Output>> {
+        let mut packet = Ipv4Packet::new_checked(packet.to_vec()).ok()?;
+        let (source, destination) = (packet.src_addr(), packet.dst_addr());
+        self.learn(source.into(), from);
+        packet.set_hop_limit(packet.hop_limit().checked_sub(1).filter(|left| *left > 0)?);
+        if ![source, destination].contains(&self.gateway) {
+            let is_hidden = |subnet: u8| self.routing.translated.contains(&subnet);
+            if self.subnet_of(destination.into()).is_some_and(is_hidden) {
+                return None;
+            }
+            if is_hidden(from.subnet) {
+                self.nat.leave(now, from.subnet, &mut packet)?;
+            }
+            if nat::is_outside_address(destination) {
+                self.nat.enter(now, &mut packet)?;
+            }
+        }
+        packet.fill_checksum();
+        self.pass_on(packet.dst_addr().into(), &packet.into_inner())
+    }
+
+    fn hear_ipv6(&mut self, from: Sender, is_for_it: bool, packet: &[u8]) -> Option<Vec<Output>> {
+        let packet = ipv6::Packet::of(packet)?;
+        self.learn(packet.announced().unwrap_or(packet.source).into(), from);
+        match packet.answer(from.subnet, from.card) {
+            Some(answer) => Some(vec![Output::Own(from.port, answer)]),
+            None if is_for_it => self.pass_on(packet.destination.into(), &packet.passed_on()?),
+            None => None,
+        }
+    }
+
+    /// Sends a packet to who has this address, or asks who that is; then the packet is lost, and its sender tries again.
+    fn pass_on(&self, destination: IpAddr, packet: &[u8]) -> Option<Vec<Output>> {
+        let subnet = self.subnet_of(destination)?;
+        if let Some(&(port, card)) = self.neighbours.get(&destination) {
+            let protocol = match destination {
+                IpAddr::V4(_) => EthernetProtocol::Ipv4,
+                IpAddr::V6(_) => EthernetProtocol::Ipv6,
+            };
+            return Some(vec![Output::Passed(port, frame(card, protocol, packet))]);
+        }
+        let question = match destination {
+            IpAddr::V4(it) => arp_frame(ArpOperation::Request, beside(it), (EVERYBODY, it)),
+            IpAddr::V6(it) => ipv6::solicitation(it),
+        };
+        let ports = self.subnets.iter().enumerate().filter(|(_, it)| **it == subnet);
+        Some(ports.map(|(port, _)| Output::Own(PortId(port), question.clone())).collect())
+    }
+
+    fn learn(&mut self, address: IpAddr, from: Sender) {
+        let has_room =
+            self.neighbours.len() < NEIGHBOURS_MAX || self.neighbours.contains_key(&address);
+        if has_room && self.subnet_of(address) == Some(from.subnet) {
+            self.neighbours.insert(address, (from.port, from.card));
+        }
+    }
+
+    fn subnet_of(&self, address: IpAddr) -> Option<u8> {
+        let is_on = |subnet: &u8| match address {
+            IpAddr::V4(address) => beside(address) == self.own_address(*subnet),
+            IpAddr::V6(address) => self.has_ipv6(*subnet) && is_in_prefix(address, *subnet),
+        };
+        self.subnets.iter().copied().find(is_on)
+    }
+
+    fn has_ipv6(&self, subnet: u8) -> bool {
+        self.routing.ipv6 && !self.routing.translated.contains(&subnet)
+    }
+
+    fn own_address(&self, subnet: u8) -> Ipv4Addr {
+        let [a, b, ..] = self.gateway.octets();
+        Ipv4Addr::new(a, b, subnet, LAST_NUMBER)
+    }
+}
+
+fn is_in_prefix(address: Ipv6Addr, subnet: u8) -> bool {
+    address.segments()[..4] == ipv6::prefix(subnet).segments()[..4]
+}
+
+/// What a relay would carry: DHCP for everybody.
+fn is_dhcp_call(frame: &[u8]) -> bool {
+    let port = || {
+        let frame = EthernetFrame::new_checked(frame).ok()?;
+        let packet = Ipv4Packet::new_checked(frame.payload()).ok()?;
+        let is_call = frame.dst_addr().is_broadcast()
+            && frame.ethertype() == EthernetProtocol::Ipv4
+            && packet.next_header() == IpProtocol::Udp;
+        UdpPacket::new_checked(packet.payload()).ok().filter(|_| is_call).map(|it| it.dst_port())
+    };
+    port().is_some_and(|port| DHCP_PORTS.contains(&port))
+}
+
+fn arp_frame(operation: ArpOperation, own: Ipv4Addr, other: (MacAddress, Ipv4Addr)) -> Vec<u8> {
+    let arp = ArpRepr::EthernetIpv4 {
+        operation,
+        source_hardware_addr: EthernetAddress(Router::CARD.0),
+        source_protocol_addr: own,
+        target_hardware_addr: EthernetAddress(other.0.0),
+        target_protocol_addr: other.1,
+    };
+    let mut packet = vec![0; arp.buffer_len()];
+    arp.emit(&mut ArpPacket::new_unchecked(&mut packet));
+    frame(other.0, EthernetProtocol::Arp, &packet)
+}
+
+/// A frame of the router.
+fn frame(to: MacAddress, protocol: EthernetProtocol, packet: &[u8]) -> Vec<u8> {
+    [&to.0[..], &Router::CARD.0, &u16::from(protocol).to_be_bytes(), packet].concat()
+}
+
+#[cfg(test)]
+mod tests;

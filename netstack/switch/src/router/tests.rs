@@ -1,0 +1,123 @@
+//! What Linux makes of the router's frames is shown by `vm_traffic` and the story `subnets`.
+
+use std::net::SocketAddrV4;
+
+use super::*;
+use crate::PortConfig;
+use crate::fabric::{Delivery, Fabric, LinkCondition};
+
+const GATEWAY: &str = "10.77.0.1:53";
+/// On the LAN, on a subnet of its own, and behind NAT.
+const MACHINES: [&str; 3] = ["10.77.0.10:7", "10.77.1.11:7", "10.77.2.12:7"];
+const GATEWAY_PORT: usize = 3;
+
+fn end(text: &str) -> SocketAddrV4 {
+    text.parse().expect("an address and a port")
+}
+
+/// A fabric whose router has heard of everybody.
+fn fabric() -> Fabric {
+    let port = |text| PortConfig {
+        mac: EVERYBODY,
+        address: *end(text).ip(),
+        name: String::new(),
+        switch_path: "".into(),
+        guest_path: "".into(),
+    };
+    let config = SwitchConfig {
+        gateway: *end(GATEWAY).ip(),
+        ports: MACHINES.map(port).into(),
+        routing: Routing { ipv6: true, translated: [2].into() },
+        outside: Vec::new(),
+        names: Vec::new(),
+        upstream: None,
+        seed: 1,
+    };
+    let mut fabric = Fabric::new(4, 1).with(Router::of(&config));
+    for (port, text) in MACHINES.into_iter().chain([GATEWAY]).enumerate() {
+        let own = *end(text).ip();
+        let question = arp_frame(ArpOperation::Request, own, (EVERYBODY, beside(own)));
+        let heard = send(&mut fabric, 0, port, question);
+        assert_eq!(heard.iter().filter(|it| it.to.0 == port).count(), 1, "the router answers");
+    }
+    fabric
+}
+
+fn send(fabric: &mut Fabric, seconds: u64, port: usize, mut frame: Vec<u8>) -> Vec<Delivery> {
+    let card = MacAddress::of_vm(u16::try_from(port).expect("few ports"));
+    frame[6..12].copy_from_slice(&card.0);
+    let mut out = Vec::new();
+    fabric.receive(Duration::from_secs(seconds), PortId(port), &frame, &mut out);
+    out
+}
+
+fn datagram(to: MacAddress, from: &str, destination: &str) -> Vec<u8> {
+    let (from, destination) = (end(from), end(destination));
+    let packet = [
+        &[0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0][..],
+        &from.ip().octets(),
+        &destination.ip().octets(),
+        &from.port().to_be_bytes(),
+        &destination.port().to_be_bytes(),
+        &[0, 8, 0, 0],
+    ];
+    frame(to, EthernetProtocol::Ipv4, &packet.concat())
+}
+
+/// By which port a datagram that is given to the router leaves, and from whom it seems to be.
+fn routed(
+    fabric: &mut Fabric,
+    seconds: u64,
+    port: usize,
+    ends: [&str; 2],
+) -> Option<(usize, String)> {
+    let delivery = send(fabric, seconds, port, datagram(Router::CARD, ends[0], ends[1])).pop()?;
+    let packet = Ipv4Packet::new_checked(&delivery.frame[14..]).expect("a packet");
+    let udp = UdpPacket::new_checked(packet.payload()).expect("a datagram");
+    assert!(packet.verify_checksum());
+    assert!(udp.verify_checksum(&packet.src_addr().into(), &packet.dst_addr().into()));
+    Some((delivery.to.0, format!("{}:{}", packet.src_addr(), udp.src_port())))
+}
+
+#[test]
+fn calls_end_at_the_router_but_those_for_an_address() {
+    let mut fabric = fabric();
+    let mut hearers = |to| -> Vec<usize> {
+        let call = datagram(EVERYBODY, MACHINES[1], to);
+        send(&mut fabric, 0, 1, call).iter().map(|it| it.to.0).collect()
+    };
+    assert_eq!(hearers("255.255.255.255:7"), [0; 0]);
+    assert_eq!(hearers("255.255.255.255:67"), [GATEWAY_PORT]);
+}
+
+#[test]
+fn subnets_reach_each_other_unless_their_link_is_cut() {
+    let mut fabric = fabric();
+    let ends = [MACHINES[0], MACHINES[1]];
+    assert_eq!(routed(&mut fabric, 0, 0, ends), Some((1, MACHINES[0].to_owned())));
+    assert_eq!(routed(&mut fabric, 0, 0, [MACHINES[0], "10.244.1.2:7"]), None);
+    fabric.set_condition(PortId(0), PortId(1), LinkCondition { cut: true, ..Default::default() });
+    assert_eq!(routed(&mut fabric, 0, 0, ends), None);
+}
+
+#[test]
+fn behind_nat_come_only_answers_and_only_in_time() {
+    let mut fabric = fabric();
+    assert_eq!(routed(&mut fabric, 0, 0, [MACHINES[0], MACHINES[2]]), None);
+    let (_, seen) = routed(&mut fabric, 0, 2, [MACHINES[2], MACHINES[0]]).expect("it leaves");
+    assert_eq!(seen, "192.0.2.2:20000");
+    assert_eq!(routed(&mut fabric, 1, 1, [MACHINES[1], &seen]), None);
+    let answer = [MACHINES[0], &seen];
+    assert_eq!(routed(&mut fabric, 59, 0, answer), Some((2, MACHINES[0].to_owned())));
+    assert_eq!(routed(&mut fabric, 60, 0, answer), None);
+    let from_the_host = routed(&mut fabric, 60, GATEWAY_PORT, [GATEWAY, MACHINES[2]]);
+    assert_eq!(from_the_host, Some((2, GATEWAY.to_owned())));
+}
+
+#[test]
+fn each_open_subnet_is_told_its_prefix() {
+    let mut out = Vec::new();
+    fabric().release(Duration::ZERO, &mut out);
+    let told: Vec<_> = out.iter().map(|it| (it.to.0, it.frame.last_chunk().copied())).collect();
+    assert_eq!(told, [0, 1].map(|it| (usize::from(it), Some(ipv6::prefix(it).octets()))));
+}

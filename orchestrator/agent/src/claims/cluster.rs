@@ -1,0 +1,214 @@
+//! What a node tells the cluster about volumes: which it has in use, that one has grown, and which drivers it has.
+
+use std::collections::BTreeMap;
+
+use podium_types::kind::resources;
+use podium_types::object::{self, at, child_mut, list_at, map_of};
+use podium_types::{ObjectKey, Step, quantity, storage};
+use serde_json::{Value, json};
+use thiserror::Error;
+
+use crate::interface::BoxFuture;
+
+/// On a Node: what each driver calls it, as JSON.
+const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+
+/// Conditions of a claim that end when its volume has grown on the node.
+const GROWING: [&str; 3] = ["Resizing", "FileSystemResizePending", "NodeResizeError"];
+
+/// How often a change is made anew to an object that somebody else has changed meanwhile.
+const ATTEMPTS: usize = 8;
+
+/// The objects of storage, as the agent reads and writes them.
+pub trait StorageApi: Send + Sync + 'static {
+    /// An object as this node's view of the API has it now. Must not block for long.
+    fn view(&self, key: &ObjectKey) -> Option<Value>;
+
+    /// An object as it is, with its `resourceVersion`.
+    fn read<'a>(&'a self, key: &'a ObjectKey)
+    -> BoxFuture<'a, Result<Option<Value>, StorageError>>;
+
+    /// Makes one call.
+    fn write(&self, step: Step) -> BoxFuture<'_, Result<(), StorageError>>;
+}
+
+/// Why the API did not do it.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum StorageError {
+    /// Somebody else was first.
+    #[error("the object changes too often")]
+    Conflict,
+    /// To be tried again later.
+    #[error("the API cannot be reached: {0}")]
+    Unavailable(String),
+    /// Trying again will not help.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// What a driver says of this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct NodeInfo {
+    pub(super) id: String,
+    /// 0 is no limit.
+    pub(super) volumes_max: u64,
+    /// Labels.
+    pub(super) topology: BTreeMap<String, String>,
+}
+
+pub(super) fn node_key(node: &str) -> ObjectKey {
+    ObjectKey::new(resources::NODES, "", node)
+}
+
+pub(super) fn driver_key(driver: &str) -> ObjectKey {
+    ObjectKey::new(resources::CSI_DRIVERS, "", driver)
+}
+
+/// Whether a Node lists a volume as in use.
+pub(super) fn is_in_use(node: &Value, volume: &str) -> bool {
+    list_at(node, &["status", "volumesInUse"]).iter().any(|it| it == volume)
+}
+
+/// Whether a Node may open a volume.
+pub(super) fn is_attached(node: &Value, volume: &str) -> bool {
+    list_at(node, &["status", "volumesAttached"]).iter().any(|it| it["name"] == volume)
+}
+
+/// Lists a volume as in use, or no longer. Returns the Node as it was when that had been done.
+pub(super) async fn set_in_use(
+    api: &dyn StorageApi,
+    node: &str,
+    volume: &str,
+    in_use: bool,
+) -> Result<Value, StorageError> {
+    let change = |node: &mut Value| {
+        if is_in_use(node, volume) != in_use {
+            let mut all = list_at(node, &["status", "volumesInUse"]).to_vec();
+            all.retain(|it| it != volume);
+            all.extend(in_use.then(|| json!(volume)));
+            child_mut(map_of(node), "status").insert("volumesInUse".to_owned(), all.into());
+        }
+        Ok(())
+    };
+    edit(api, &node_key(node), Some("status"), &change).await
+}
+
+/// Whether the node has to grow a volume. A driver's own resizer says so in the claim; of one that is `built_in`, the sizes are enough.
+pub(super) fn is_to_grow(claim: &Value, volume: &Value, built_in: bool) -> bool {
+    let mut conditions = list_at(claim, &["status", "conditions"]).iter();
+    let step = at(claim, &["status", "allocatedResourceStatuses", "storage"]);
+    let size = quantity::of(at(claim, &["status", "capacity", "storage"]));
+    conditions.any(|it| it["type"] == "FileSystemResizePending")
+        || step == "NodeResizePending"
+        || step == "NodeResizeInProgress"
+        || (built_in && size.is_some_and(|it| it.value() < storage::capacity(volume).value()))
+}
+
+/// Says that a claim, as it was read, has the size of its volume now.
+pub(super) async fn grown(
+    api: &dyn StorageApi,
+    mut claim: Value,
+    volume: &Value,
+) -> Result<(), StorageError> {
+    let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, &claim);
+    let status = child_mut(map_of(&mut claim), "status");
+    let size = at(volume, &["spec", "capacity", "storage"]).clone();
+    child_mut(status, "capacity").insert("storage".to_owned(), size);
+    status.remove("allocatedResourceStatuses");
+    if let Some(Value::Array(conditions)) = status.get_mut("conditions") {
+        conditions.retain(|it| !GROWING.iter().any(|kind| it["type"] == *kind));
+    }
+    api.write(Step::Update { key, subresource: Some("status"), object: claim }).await
+}
+
+/// Says in the Node and its CSINode that a driver is there, or that it is not. Labels stay when it goes: volumes may name them.
+pub(super) async fn set_driver(
+    api: &dyn StorageApi,
+    node: &str,
+    driver: &str,
+    info: Option<&NodeInfo>,
+) -> Result<(), StorageError> {
+    let owner = edit(api, &node_key(node), None, &|node| mark(node, driver, info)).await?;
+    let key = ObjectKey::new(resources::CSI_NODES, "", node);
+    let wanted = info.map(|info| entry(driver, info));
+    if api.read(&key).await?.is_none() {
+        let owner =
+            json!({"apiVersion": "v1", "kind": "Node", "name": node, "uid": object::uid(&owner)});
+        let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
+            "metadata": {"name": node, "ownerReferences": [owner]}, "spec": {"drivers": wanted.as_slice()}});
+        return api.write(Step::Create { resource: key.resource, object }).await;
+    }
+    // An entry cannot be changed: it goes, and another comes.
+    for is_last in [false, true] {
+        let change = |listing: &mut Value| {
+            let mut all = list_at(listing, &["spec", "drivers"]).to_vec();
+            all.retain(|it| it["name"] != driver || Some(it) == wanted.as_ref());
+            let is_missing = is_last && all.iter().all(|it| it["name"] != driver);
+            all.extend(wanted.clone().filter(|_| is_missing));
+            child_mut(map_of(listing), "spec").insert("drivers".to_owned(), all.into());
+            Ok(())
+        };
+        edit(api, &key, None, &change).await?;
+    }
+    Ok(())
+}
+
+/// A driver in a CSINode.
+fn entry(driver: &str, info: &NodeInfo) -> Value {
+    let mut entry = json!({"name": driver, "nodeID": info.id});
+    if !info.topology.is_empty() {
+        entry["topologyKeys"] = info.topology.keys().cloned().collect();
+    }
+    if info.volumes_max > 0 {
+        entry["allocatable"] = json!({"count": info.volumes_max.min(i32::MAX as u64)});
+    }
+    entry
+}
+
+/// A driver in a Node.
+fn mark(node: &mut Value, driver: &str, info: Option<&NodeInfo>) -> Result<(), StorageError> {
+    for (label, value) in info.iter().flat_map(|info| &info.topology) {
+        if let Some(other) = object::label(node, label).filter(|it| it != value) {
+            let why =
+                format!("the node's label {label} is {other:?}, and the driver says {value:?}");
+            return Err(StorageError::Refused(why));
+        }
+        child_mut(object::metadata_mut(node), "labels").insert(label.clone(), json!(value));
+    }
+    let known = object::annotation(node, NODE_IDS).and_then(|it| serde_json::from_str(it).ok());
+    let mut ids: BTreeMap<String, String> = known.unwrap_or_default();
+    let id = info.map(|info| info.id.clone());
+    if ids.remove(driver) != id {
+        ids.extend(id.map(|id| (driver.to_owned(), id)));
+        let annotations = child_mut(object::metadata_mut(node), "annotations");
+        match ids.is_empty() {
+            true => annotations.remove(NODE_IDS),
+            false => annotations.insert(NODE_IDS.to_owned(), json!(json!(ids).to_string())),
+        };
+    }
+    Ok(())
+}
+
+/// Changes an object as it is, unless that changes nothing. Returns what it was then.
+async fn edit(
+    api: &dyn StorageApi,
+    key: &ObjectKey,
+    subresource: Option<&'static str>,
+    change: &(dyn Fn(&mut Value) -> Result<(), StorageError> + Sync),
+) -> Result<Value, StorageError> {
+    for _ in 0..ATTEMPTS {
+        let missing = || StorageError::Unavailable(format!("{} is not registered", key.name));
+        let before = api.read(key).await?.ok_or_else(missing)?;
+        let mut after = before.clone();
+        change(&mut after)?;
+        if after == before {
+            return Ok(after);
+        }
+        match api.write(Step::Update { key: key.clone(), subresource, object: after.clone() }).await
+        {
+            Err(StorageError::Conflict) => {}
+            written => return written.map(|()| after),
+        }
+    }
+    Err(StorageError::Conflict)
+}

@@ -1,0 +1,123 @@
+//! One call of gRPC with one message each way, over a connection of its own (gRPC over HTTP2, the protocol's specification).
+
+use std::error::Error;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::{HeaderMap, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use podium_types::protobuf::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// The status of a method that the server does not have.
+pub(crate) const UNIMPLEMENTED: u8 = 12;
+
+/// The names of the statuses, by their numbers.
+const STATUSES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// So much of what a server says of a failure is kept: it goes into Events and statuses.
+const WORDS_BYTES_MAX: usize = 700;
+
+/// Before each message: whether it is compressed, and its length.
+const HEAD_BYTES: usize = 5;
+
+/// Why a call has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum GrpcError {
+    /// The server says that it has failed.
+    #[error("rpc error: code = {} desc = {words}", STATUSES.get(usize::from(*code)).unwrap_or(&"Unknown"))]
+    Status { code: u8, words: String },
+    /// It speaks something else.
+    #[error("no gRPC answer (HTTP status {0})")]
+    Foreign(StatusCode),
+    /// The connection broke, or the answer is too large.
+    #[error("{0}")]
+    Transport(Box<dyn Error + Send + Sync>),
+}
+
+fn transport(error: impl Into<Box<dyn Error + Send + Sync>>) -> GrpcError {
+    GrpcError::Transport(error.into())
+}
+
+/// Sends a message to the method at `url`, and returns the answer's. The caller sets the limit of time.
+pub(crate) async fn call(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    url: &str,
+    request: Message,
+    answer_bytes_max: usize,
+) -> Result<Bytes, GrpcError> {
+    let handshake =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(transport)?;
+    // It ends when the sender is dropped.
+    tokio::spawn(connection);
+    let message = request.into_bytes();
+    let framed = [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat();
+    let request = hyper::Request::post(url)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Full::new(Bytes::from(framed)))
+        .map_err(transport)?;
+    let (head, body) = sender.send_request(request).await.map_err(transport)?.into_parts();
+    let body = Limited::new(body, answer_bytes_max).collect().await.map_err(transport)?;
+    match status(body.trailers().unwrap_or(&head.headers)) {
+        Some((0, _)) => {}
+        Some((code, words)) => return Err(GrpcError::Status { code, words }),
+        None => return Err(GrpcError::Foreign(head.status)),
+    }
+    let mut framed = body.to_bytes();
+    if framed.len() < HEAD_BYTES || framed.first() != Some(&0) {
+        return Err(GrpcError::Foreign(head.status));
+    }
+    Ok(framed.split_off(HEAD_BYTES))
+}
+
+fn status(headers: &HeaderMap) -> Option<(u8, String)> {
+    let code = headers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
+    let words = headers.get("grpc-message").map(|words| unescape(words.as_bytes()));
+    Some((code, words.unwrap_or_default()))
+}
+
+/// What is not plain ASCII stands as `%` and two hexadecimal digits.
+fn unescape(mut text: &[u8]) -> String {
+    let byte = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
+    let mut plain = Vec::new();
+    while let Some((first, rest)) = text.split_first().filter(|_| plain.len() < WORDS_BYTES_MAX) {
+        let escaped = rest.split_at_checked(2).filter(|_| *first == b'%');
+        let (next, rest) = escaped
+            .and_then(|(digits, rest)| Some((byte(digits)?, rest)))
+            .unwrap_or((*first, rest));
+        plain.push(next);
+        text = rest;
+    }
+    String::from_utf8_lossy(&plain).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{WORDS_BYTES_MAX, unescape};
+
+    #[test]
+    fn words_of_a_failure_are_made_plain_and_cut() {
+        assert_eq!(unescape(b"disk%20%C3%A4%0A100%25 %zz %"), "disk ä\n100% %zz %");
+        assert_eq!(unescape(&[b'x'; 4000]).len(), WORDS_BYTES_MAX);
+    }
+}

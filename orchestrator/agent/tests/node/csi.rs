@@ -1,0 +1,273 @@
+//! A CSI driver at its sockets. It shows what it is asked as `protoc --decode_raw` would, so that the tests can stand beside `csi.proto`.
+
+use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body, Incoming};
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use podium_agent::Change;
+use podium_types::kind::resources;
+use podium_types::protobuf::{Fields, Raw};
+use podium_types::storage::attachment_name;
+use serde_json::json;
+use tokio::net::UnixListener;
+
+use super::claims::{claiming, delete, run, says, start};
+use super::surroundings::Machine;
+
+const NAME: &str = "csi.test";
+const SOCKET: &str = "kubelet/plugins_registry/test-reg.sock";
+/// SHA-256 of the handle `abc` (FIPS 180-2).
+const STAGING: &str = "/kubelet/plugins/kubernetes.io/csi/csi.test/ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad/globalmount";
+
+#[derive(Clone)]
+struct Driver {
+    root: PathBuf,
+    /// Of the node service.
+    capabilities: &'static [u8],
+    calls: Arc<Mutex<Vec<String>>>,
+    /// A method that fails.
+    broken: Arc<Mutex<&'static str>>,
+}
+
+/// A text or a message of less than 128 bytes.
+fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let content = parts.concat();
+    [&[number << 3 | 2, content.len() as u8][..], &content].concat()
+}
+
+fn show(message: &[u8]) -> String {
+    let one = |(number, raw)| match raw {
+        Raw::Bytes(text) if text.iter().all(|byte| (b' '..=b'~').contains(byte)) => {
+            format!("{number}:{}", String::from_utf8_lossy(text))
+        }
+        Raw::Bytes(inner) => format!("{number}{{{}}}", show(inner)),
+        Raw::Number(value) | Raw::Fixed(value) => format!("{number}={value}"),
+    };
+    Fields::of(message).map(|found| one(found.expect("protobuf"))).collect::<Vec<_>>().join(" ")
+}
+
+impl Driver {
+    fn start(machine: &Machine, capabilities: &'static [u8]) -> Self {
+        let (calls, broken) = Default::default();
+        let driver = Self { root: machine.path(""), capabilities, calls, broken };
+        for socket in ["csi.sock", SOCKET] {
+            let listener = UnixListener::bind(machine.path(socket)).expect("a socket");
+            let driver = driver.clone();
+            tokio::spawn(async move {
+                while let Ok((stream, _)) = listener.accept().await {
+                    let driver = driver.clone();
+                    let service = service_fn(move |request| driver.clone().serve(request));
+                    let server = Builder::new(TokioExecutor::new());
+                    tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+                }
+            });
+        }
+        driver
+    }
+
+    async fn serve(
+        self,
+        request: hyper::Request<Incoming>,
+    ) -> hyper::Result<hyper::Response<impl Body<Data = Bytes, Error = Infallible>>> {
+        let method = request.uri().path().to_owned();
+        let message = request.collect().await?.to_bytes().split_off(5);
+        for found in Fields::of(&message).filter(|_| method.ends_with("/NodePublishVolume")) {
+            if let Ok((4, Raw::Bytes(target))) = found {
+                fs::create_dir_all(OsStr::from_bytes(target)).expect("the target");
+            }
+        }
+        let shown = show(&message).replace(self.root.to_str().expect("a text"), "/");
+        self.calls.lock().expect("a lock").push(format!("{method} {shown}"));
+        let mut trailers = hyper::HeaderMap::new();
+        let fails = method == *self.broken.lock().expect("a lock");
+        trailers.insert("grpc-status", if fails { 13 } else { 0 }.into());
+        trailers.insert("grpc-message", "the disk is on fire%21".parse().expect("a value"));
+        let answer = self.answer(&method);
+        let framed = [&[0, 0, 0, 0, answer.len() as u8][..], &answer].concat();
+        Ok(hyper::Response::new(Full::from(framed).with_trailers(async { Some(Ok(trailers)) })))
+    }
+
+    fn answer(&self, method: &str) -> Vec<u8> {
+        let endpoint = self.root.join("csi.sock");
+        match method {
+            "/pluginregistration.Registration/GetInfo" => [
+                field(1, &[b"CSIPlugin"]),
+                field(2, &[NAME.as_bytes()]),
+                field(3, &[endpoint.as_os_str().as_bytes()]),
+                field(4, &[b"1.0.0"]),
+            ]
+            .concat(),
+            "/csi.v1.Node/NodeGetInfo" => {
+                let rack = field(1, &[&field(1, &[b"csi.test/rack"]), &field(2, &[b"r1"])]);
+                [field(1, &[b"machine-1"]), vec![2 << 3, 9], field(3, &[&rack])].concat()
+            }
+            "/csi.v1.Node/NodeGetCapabilities" => {
+                let capability = |kind: &u8| field(1, &[&field(1, &[&[1 << 3, *kind]])]);
+                self.capabilities.iter().flat_map(capability).collect()
+            }
+            // Available, total, used, and the unit: bytes.
+            "/csi.v1.Node/NodeGetVolumeStats" => field(1, &[&[8, 70, 16, 100, 24, 30, 32, 1]]),
+            _ => Vec::new(),
+        }
+    }
+
+    /// What a method was last asked.
+    fn asked(&self, method: &str) -> Option<String> {
+        let calls = self.calls.lock().expect("a lock");
+        calls.iter().rev().find_map(|it| Some(it.split_once(&format!("/{method} "))?.1.to_owned()))
+    }
+}
+
+/// The claim `pv` with a volume of the driver, which could not be attached.
+fn provide(machine: &Machine) -> String {
+    let secret = json!({"namespace": "system", "name": "key"});
+    let csi = json!({"driver": NAME, "volumeHandle": "abc", "fsType": "xfs", "volumeAttributes": {"tier": "fast"},
+        "nodeStageSecretRef": secret, "nodeExpandSecretRef": secret});
+    machine.storage.bind(
+        "pv",
+        json!({"csi": csi, "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"]}),
+    );
+    let attachment = attachment_name(NAME, "abc", "n1");
+    machine.storage.change(resources::VOLUME_ATTACHMENTS, &attachment, |it| {
+        it["status"] = json!({"attached": false, "attachError": {"message": "no slot is free"}});
+    });
+    attachment
+}
+
+#[test]
+fn a_driver_registers_with_its_topology_and_goes_with_its_socket() {
+    let machine = Machine::new();
+    let (runtime, _agent) = start(&machine);
+    runtime.block_on(async {
+        let driver = Driver::start(&machine, &[]);
+        machine.wait("the word", |_| driver.asked("NotifyRegistrationStatus").is_some()).await;
+        assert_eq!(driver.asked("NotifyRegistrationStatus").as_deref(), Some("1=1"));
+        let drivers = || machine.storage.get(resources::CSI_NODES, "n1")["spec"]["drivers"].take();
+        let entry = json!({"name": NAME, "nodeID": "machine-1", "topologyKeys": ["csi.test/rack"], "allocatable": {"count": 9}});
+        assert_eq!(drivers(), json!([entry]));
+        let node = || machine.storage.get(resources::NODES, "n1")["metadata"].take();
+        let ids = || node()["annotations"]["csi.volume.kubernetes.io/nodeid"].take();
+        assert_eq!(node()["labels"], json!({"csi.test/rack": "r1"}));
+        assert_eq!(ids(), r#"{"csi.test":"machine-1"}"#);
+        fs::remove_file(machine.path(SOCKET)).expect("removed");
+        machine.wait("its end", |_| drivers() == json!([]) && ids().is_null()).await;
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn a_volume_is_attached_staged_published_measured_grown_and_taken_down_by_the_specification() {
+    let machine = Machine::new();
+    let attachment = provide(&machine);
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        let mut spec = claiming("pv");
+        spec["securityContext"] = json!({"fsGroup": 77});
+        agent.take(Change::Pod(machine.create("a", spec))).await;
+        machine.wait("no driver", |it| says(it, "a", "list of registered CSI drivers")).await;
+        let driver = Driver::start(&machine, &[1, 2, 3, 5, 6]);
+        *driver.broken.lock().expect("a lock") = "/csi.v1.Node/NodeStageVolume";
+        machine
+            .wait("no slot", |it| {
+                says(it, "a", "AttachVolume.Attach failed for volume \"pv\" : no slot")
+            })
+            .await;
+        machine.storage.change(resources::VOLUME_ATTACHMENTS, &attachment, |it| {
+            it["status"] = json!({"attached": true, "attachmentMetadata": {"slot": "3"}});
+        });
+        machine.storage.give(NAME, &["abc"]);
+        let fire = "NodeStageVolume: rpc error: code = Internal desc = the disk is on fire!";
+        machine.wait("the fire", |it| says(it, "a", fire)).await;
+        *driver.broken.lock().expect("a lock") = "";
+        machine.wait_running("a", "c", 0).await;
+        let is_measured = || agent.census().volumes.iter().any(|it| it.usage.bytes.used == 30);
+        machine.wait("its usage", |_| is_measured()).await;
+        machine.storage.change(resources::PERSISTENT_VOLUMES, "pv", |it| {
+            it["spec"]["capacity"]["storage"] = json!("2Gi");
+        });
+        let pending = json!([{"type": "FileSystemResizePending", "status": "True"}]);
+        machine.storage.change(resources::PERSISTENT_VOLUME_CLAIMS, "pv", |it| {
+            it["status"]["conditions"] = pending;
+        });
+        let status =
+            || machine.storage.get(resources::PERSISTENT_VOLUME_CLAIMS, "pv")["status"].take();
+        machine
+            .wait("the size", |_| {
+                status() == json!({"capacity": {"storage": "2Gi"}, "conditions": []})
+            })
+            .await;
+        delete(&machine, &agent, "a").await;
+        machine.wait("the end", |_| machine.storage.in_use().is_empty()).await;
+
+        let target = "/kubelet/pods/a/volumes/kubernetes.io~csi/pv/mount";
+        let (how, secret) = ("{2{1:xfs 2:noatime 3:77} 3{1=7}}", "{1:password 2:secret}");
+        let (slot, tier) = ("2{1:slot 2:3}", "{1:tier 2:fast}");
+        for (method, request) in [
+            ("NodeStageVolume", format!("1:abc {slot} 3:{STAGING} 4{how} 5{secret} 6{tier}")),
+            (
+                "NodePublishVolume",
+                format!("1:abc {slot} 3:{STAGING} 4:{target} 5{how} 8{tier} 6=0"),
+            ),
+            ("NodeGetVolumeStats", format!("1:abc 2:{target} 3:{STAGING}")),
+            (
+                "NodeExpandVolume",
+                format!("1:abc 2:{target} 3{{1=2147483648}} 4:{STAGING} 5{how} 6{secret}"),
+            ),
+            ("NodeUnpublishVolume", format!("1:abc 2:{target}")),
+            ("NodeUnstageVolume", format!("1:abc 2:{STAGING}")),
+        ] {
+            assert_eq!(driver.asked(method), Some(request), "{method}");
+        }
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn a_volume_in_a_pods_spec_comes_with_what_its_driver_asks_to_know_and_again_if_it_wants() {
+    let machine = Machine::new();
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        let driver = Driver::start(&machine, &[1]);
+        machine.storage.change(resources::CSI_DRIVERS, NAME, |it| {
+            it["spec"] = json!({"volumeLifecycleModes": ["Ephemeral"], "podInfoOnMount": true,
+                "tokenRequests": [{"audience": "vault"}], "requiresRepublish": true});
+        });
+        let mut spec = claiming("");
+        let csi = json!({"driver": NAME, "readOnly": true, "nodePublishSecretRef": {"name": "key"},
+            "volumeAttributes": {"csi.storage.k8s.io/pod.namespace": "forged"}});
+        (spec["volumes"], spec["serviceAccountName"]) =
+            (json!([{"name": "v", "csi": csi}]), json!("robot"));
+        run(&machine, &agent, "a", spec).await;
+        let request = || driver.asked("NodePublishVolume").unwrap_or_default();
+        machine
+            .wait("another token", |_| {
+                request().contains("token") && !request().contains("\"1 of robot")
+            })
+            .await;
+        for part in [
+            "7{1:password 2:secret}",
+            "8{1:csi.storage.k8s.io/ephemeral 2:true}",
+            "8{1:csi.storage.k8s.io/pod.namespace 2:ns}",
+            "8{1:csi.storage.k8s.io/serviceAccount.name 2:robot}",
+            "8{1:csi.storage.k8s.io/serviceAccount.tokens 2:{\"vault\":{",
+            "6=1",
+        ] {
+            assert!(request().contains(part), "{part} in {}", request());
+        }
+        delete(&machine, &agent, "a").await;
+        assert!(
+            driver.asked("NodeUnpublishVolume").is_some()
+                && driver.asked("NodeStageVolume").is_none()
+        );
+    });
+    runtime.shutdown_background();
+}

@@ -1,0 +1,114 @@
+//! An address is of one pool, of Services' ranges, or of pods: never of two of them.
+//!
+//! Two that are written at the same moment may both be taken. No address is given twice by that: its Announcement is one object.
+
+use futures::future::BoxFuture;
+use podium_types::cidr::Cidr;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr;
+use podium_types::kinds::podium::address_pool::{AddressPool, Span};
+use podium_types::kinds::podium::announcement::Announcement;
+use podium_types::validation::{Cause, CauseReason};
+use podium_types::{GroupResource, ObjectKey, from_value, object};
+use serde_json::Value;
+
+use super::{Operation, Review, Validating};
+use crate::status::Status;
+
+/// Addresses, and whose they are.
+type Owned = (Span, String);
+
+/// See the module.
+#[derive(Debug)]
+pub struct AddressPools;
+
+impl Validating for AddressPools {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let is_other = || review.old.is_none_or(|old| old["spec"] != object["spec"]);
+            let refusal = if review.creates(&resources::SERVICE_CIDRS) {
+                overlap("spec.cidrs", &of_range(object), &pools(review, ""))
+            } else if *review.resource.stored_as() == resources::ADDRESS_POOLS
+                && review.operation != Operation::Delete
+                && is_other()
+            {
+                check_pool(review, object)
+            } else {
+                None
+            };
+            refusal.map_or(Ok(()), |cause| {
+                Err(Status::invalid(&review.resource.kind, object::name(object), &[cause]))
+            })
+        })
+    }
+}
+
+fn check_pool(review: Review<'_>, pool: &Value) -> Option<Cause> {
+    let config = review.pipeline.config();
+    let mut others = pools(review, object::name(pool));
+    others.extend(owned(config.service_cidr, "Services"));
+    others.extend(config.pods.and_then(|pods| owned(pods.cidr, "pods")));
+    others.extend(all(review, &resources::SERVICE_CIDRS).iter().flat_map(of_range));
+    overlap("spec.addresses", &of_pool(pool), &others).or_else(|| check_api(review, pool))
+}
+
+/// The API takes nobody's address away.
+fn check_api(review: Review<'_>, pool: &Value) -> Option<Cause> {
+    let address = from_value::<AddressPool>(pool).ok()?.spec.api_address?;
+    let given = review.state.get(&Announcement::key(address).storage_key());
+    let given = given.and_then(|it| serde_json::from_slice::<Announcement>(&it.value).ok());
+    let has_it = |node: &Value| {
+        let addresses = object::list_at(node, &["status", "addresses"]);
+        addresses.iter().any(|it| it["address"] == address.to_string())
+    };
+    let owner = match given {
+        Some(given) => given.spec.service.map(|it| format!("Service {}/{}", it.namespace, it.name)),
+        None => {
+            let node = all(review, &resources::NODES).into_iter().find(has_it);
+            node.map(|node| format!("node {}", object::name(&node)))
+        }
+    }?;
+    Some(invalid("spec.apiAddress", &format!("\"{address}\": the {owner} has it")))
+}
+
+fn overlap(field: &str, own: &[Owned], others: &[Owned]) -> Option<Cause> {
+    own.iter().find_map(|(span, _)| {
+        let (other, whose) = others.iter().find(|(other, _)| other.overlaps(*span))?;
+        Some(invalid(field, &format!("\"{span}\": overlaps {other}, the addresses of {whose}")))
+    })
+}
+
+fn invalid(field: &str, why: &str) -> Cause {
+    let message = format!("Invalid value: {why}");
+    Cause { reason: CauseReason::Invalid, field: field.to_owned(), message }
+}
+
+/// What all pools have but that of this name.
+fn pools(review: Review<'_>, but: &str) -> Vec<Owned> {
+    let pools = all(review, &resources::ADDRESS_POOLS);
+    pools.iter().filter(|pool| object::name(pool) != but).flat_map(of_pool).collect()
+}
+
+fn of_pool(pool: &Value) -> Vec<Owned> {
+    let spec = from_value::<AddressPool>(pool).unwrap_or_default().spec;
+    spec.spans().map(|span| (span, format!("the AddressPool {}", object::name(pool)))).collect()
+}
+
+fn of_range(range: &Value) -> Vec<Owned> {
+    let services = service_cidr::ranges(range).filter_map(|it| owned(it, "Services"));
+    services.chain(service_cidr::pod_range(range).and_then(|it| owned(it, "pods"))).collect()
+}
+
+fn owned(range: Cidr, whose: &str) -> Option<Owned> {
+    Some((Span::network(&range.to_string())?, whose.to_owned()))
+}
+
+fn all(review: Review<'_>, resource: &GroupResource) -> Vec<Value> {
+    let prefix = ObjectKey::prefix(resource, None);
+    let records = review.state.range(&prefix);
+    records.filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
+}

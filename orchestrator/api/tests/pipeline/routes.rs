@@ -1,0 +1,71 @@
+//! What comes with the image, and what Ingresses are given.
+
+use podium_api::shipped;
+use podium_types::gateway::{GATEWAY_CLASSES, GROUP, HOSTS_SINCE, HTTP_ROUTES};
+
+use super::*;
+
+#[test]
+fn shipped_kinds_are_served_with_their_defaults_and_yield_to_a_projects_own() {
+    block_on(async {
+        let world = World::new().await;
+        shipped::ensure(&world.pipeline).await.expect("made");
+        world.get(&ObjectKey::new(GATEWAY_CLASSES, "", "podium")).await.expect("a class");
+        let route = json!({
+            "apiVersion": format!("{GROUP}/v1"), "kind": "HTTPRoute", "metadata": {"name": "web", "namespace": "default"},
+            "spec": {"rules": [{"backendRefs": [{"name": "web", "port": 80}]}]},
+        });
+        world.create(HTTP_ROUTES, route).await.expect("a route");
+        let route = world.get(&ObjectKey::new(HTTP_ROUTES, "default", "web")).await.expect("there");
+        let rule = &route["spec"]["rules"][0];
+        assert_eq!(
+            (&rule["matches"][0]["path"]["value"], &rule["backendRefs"][0]["weight"]),
+            (&json!("/"), &json!(1))
+        );
+
+        let key =
+            ObjectKey::new(resources::CUSTOM_RESOURCE_DEFINITIONS, "", HTTP_ROUTES.to_string());
+        let mut spec = world.get(&key).await.expect("a definition")["spec"].take();
+        spec["versions"][1]["served"] = false.into();
+        let theirs = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": key.name}, "spec": spec,
+        });
+        let options = WriteOptions { manager: "helm".to_owned(), ..WriteOptions::default() };
+        let target = world.pipeline.target(&key).expect("served");
+        world
+            .pipeline
+            .apply(&world.admin, &target, theirs.into(), false, &options)
+            .await
+            .expect("no conflict");
+        let revision = world.store.local().revision();
+        shipped::ensure(&world.pipeline).await.expect("nothing to do");
+        assert_eq!(world.store.local().revision(), revision);
+    });
+}
+
+#[test]
+fn an_ingress_gets_the_default_class_and_cannot_say_since_when_it_has_a_host() {
+    block_on(async {
+        let world = World::new().await;
+        shipped::ensure(&world.pipeline).await.expect("made");
+        let forged = json!({HOSTS_SINCE: r#"{"a.org":"1999-01-01T00:00:00Z","b.org":"1999-01-01T00:00:00Z"}"#});
+        let metadata = json!({"name": "web", "namespace": "default", "annotations": forged});
+        let ingress = json!({"metadata": metadata, "spec": {"rules": [{"host": "a.org"}]}});
+        world.create(resources::INGRESSES, ingress).await.expect("made");
+        let key = ObjectKey::new(resources::INGRESSES, "default", "web");
+        let made = world.get(&key).await.expect("there");
+        assert_eq!(
+            (&made["spec"]["ingressClassName"], object::annotation(&made, HOSTS_SINCE)),
+            (&json!("podium"), None)
+        );
+
+        let patch = json!({"metadata": metadata, "spec": {"rules": [{"host": "a.org"}, {"host": "b.org"}]}});
+        world.merge(&key, "", patch).await.expect("changed");
+        let changed = world.get(&key).await.expect("there");
+        let since = object::annotation(&changed, HOSTS_SINCE).expect("noted");
+        assert!(
+            since.contains("b.org") && !since.contains("a.org") && !since.contains("1999-"),
+            "{since}"
+        );
+    });
+}

@@ -1,0 +1,123 @@
+//! The leader's part of the built-in drivers `local.podium.dev` and `nfs.podium.dev`: what the sidecars of a CSI driver would do.
+//!
+//! ```text
+//!   claim ──► Allotment ──(its node makes it)──► PersistentVolume ──(released)──► Allotment erased ──► PersistentVolume gone
+//! ```
+//!
+//! | controller | its keys | job |
+//! |---|---|---|
+//! | [`Provisioner`] | claims without a volume | orders the bytes, then makes the volume |
+//! | [`Resizer`] | claims with one | grows it, and says when its bytes are lost |
+//! | [`Deleter`] | volumes | deletes the Allotment of one that is released, then the volume |
+//! | [`Snapshotter`] | VolumeSnapshotContents | both of these for snapshots |
+//! | [`Steward`] | Allotments | the only one that orders bytes to be erased |
+//! | [`Surveyor`] | classes and nodes | tells the scheduler of each machine's room |
+//!
+//! # Invariants
+//!
+//! - Bytes are erased when their Allotment is deleted, no volume or snapshot holds it, and no copy of it is being made.
+//! - An Allotment is deleted by a policy `Delete`, by an administrator, or because it never got as far as being used.
+//! - A claim that has had a volume gets no other.
+
+mod deleter;
+mod provisioner;
+mod resizer;
+mod snapshotter;
+mod source;
+mod steward;
+mod surveyor;
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER};
+use podium_types::{ObjectKey, Quantity, Step};
+use serde_json::json;
+
+use crate::object::{Object, Typed};
+use crate::scheduler::filter;
+use crate::storage::{Link, Volume};
+use crate::world::{Change, World};
+
+pub use deleter::Deleter;
+pub use provisioner::Provisioner;
+pub use resizer::Resizer;
+pub use snapshotter::Snapshotter;
+pub use steward::Steward;
+pub use surveyor::Surveyor;
+
+/// Keeps an Allotment until its bytes are erased.
+const BYTES_PROTECTION: &str = "podium.dev/bytes";
+/// Keeps a volume until its policy is carried out. The name is that of Kubernetes' provisioners.
+const POLICY_PROTECTION: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+
+pub(crate) fn is_built_in(driver: &str) -> bool {
+    [LOCAL_DRIVER, NFS_DRIVER].contains(&driver)
+}
+
+fn allotment_key(name: &str) -> ObjectKey {
+    ObjectKey::new(Allotment::RESOURCE, "", name)
+}
+
+fn allotment<'a>(world: &'a World, name: &str) -> Option<(&'a Object, &'a Allotment)> {
+    world.whole::<Allotment>(&allotment_key(name)).map(|(object, it)| (object, &**it))
+}
+
+/// The name of a volume's Allotment, if it is of a built-in driver.
+fn handle_of(volume: &Volume) -> Option<&str> {
+    volume.csi.as_ref().filter(|(driver, _)| is_built_in(driver)).map(|(_, handle)| handle.as_str())
+}
+
+/// The volumes with this handle: one, unless an administrator has made more.
+fn volumes_of<'a>(world: &'a World, handle: &'a str) -> impl Iterator<Item = &'a Volume> {
+    [LOCAL_DRIVER, NFS_DRIVER].into_iter().flat_map(move |driver| {
+        world.linked::<Volume>(&Link::Called(format!("kubernetes.io/csi/{driver}^{handle}")))
+    })
+}
+
+/// The Allotments whose standing may differ by a change: itself, or those of a node that has come, gone, or begun or ceased to be Ready.
+fn touched<'a>(world: &'a World, change: &'a Change) -> Vec<(&'a str, &'a Allotment)> {
+    if change.key.resource == Allotment::RESOURCE {
+        return change
+            .sides_of::<Allotment>()
+            .map(|it| (change.key.name.as_str(), &**it))
+            .collect();
+    }
+    let is_gone = change.key.resource == podium_types::Machine::RESOURCE && change.after.is_none();
+    if !is_gone && !readiness_changed(change) {
+        return Vec::new();
+    }
+    let all = world.all::<Allotment>().map(|(key, it)| (key.name.as_str(), &**it));
+    all.filter(|(_, it)| it.spec.node_name == change.key.name || it.spec.nfs.is_some()).collect()
+}
+
+fn readiness_changed(change: &Change) -> bool {
+    let ready = |node: Option<&std::sync::Arc<Node>>| node.map(|node| filter::ready(node));
+    ready(change.before()) != ready(change.after())
+}
+
+/// Who makes and removes folders of servers: any node that is Ready, and a voter before others.
+fn messenger(world: &World) -> Option<&str> {
+    let ready = world.all::<Node>().filter(|(_, node)| filter::ready(node));
+    let votes = |node: &Node| {
+        node.metadata
+            .labels
+            .iter()
+            .any(|it| it.contains_key("node-role.kubernetes.io/control-plane"))
+    };
+    ready.min_by_key(|(_, node)| !votes(node)).map(|(key, _)| key.name.as_str())
+}
+
+fn order(name: &str, spec: &AllotmentSpec) -> Step {
+    let object = json!({
+        "apiVersion": "podium.dev/v1", "kind": Allotment::KIND,
+        "metadata": {"name": name, "finalizers": [BYTES_PROTECTION]}, "spec": spec,
+    });
+    Step::Create { resource: Allotment::RESOURCE, object }
+}
+
+fn bytes(quantity: Quantity) -> u64 {
+    u64::try_from(quantity.value()).unwrap_or_default()
+}
+
+fn quantity(bytes: u64) -> Quantity {
+    Quantity::from_bytes(i64::try_from(bytes).unwrap_or(i64::MAX))
+}

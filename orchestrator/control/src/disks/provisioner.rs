@@ -1,0 +1,253 @@
+//! From a claim to its volume: the bytes are ordered of a node, and the volume is made when they are there.
+//!
+//! Allotment and volume are both called `pvc-<uid of the claim>`. A node that has no room gives the claim back to the scheduler. A copy
+//! lies where its source does, so it waits for no pod: the pod follows it.
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::allotment::{
+    Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER,
+};
+use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
+use serde_json::{Value, json};
+
+use super::{
+    POLICY_PROTECTION, allotment, bytes, is_built_in, messenger, order, quantity,
+    readiness_changed, source, surveyor, touched,
+};
+use crate::controller::Controller;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::scheduler::filter;
+use crate::snapshot;
+use crate::storage::{Claim, Class, Link, Volume, claim_key, tell};
+use crate::world::{Change, HOSTNAME, World};
+
+const COMPONENT: &str = "disk-provisioner";
+const FAILED: &str = "ProvisioningFailed";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Provisioner;
+
+impl Controller for Provisioner {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+        let named =
+            touched(world, change).into_iter().filter_map(|(_, it)| it.spec.claim.split_once('/'));
+        let mut keys: Vec<_> = named.map(|(namespace, name)| claim_key(namespace, name)).collect();
+        keys.extend(change.after::<Claim>().map(|_| (*change.key).clone()));
+        keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
+        let resource = &change.key.resource;
+        let phase = |claim: Option<&std::sync::Arc<Claim>>| claim.map(|it| it.phase.clone());
+        let may_help_others = [Class::RESOURCE, snapshot::SNAPSHOTS, snapshot::CONTENTS]
+            .contains(resource)
+            || readiness_changed(change)
+            || surveyor::room_changed(change);
+        let may_be_source =
+            *resource == Allotment::RESOURCE || phase(change.before()) != phase(change.after());
+        if may_help_others || may_be_source {
+            let classes = world.all::<Class>().filter(|(_, it)| driver_of(it).is_some());
+            let waiting = classes
+                .flat_map(|(key, _)| world.linked::<Claim>(&Link::Unbound(key.name.clone())));
+            let helped = waiting.filter(|claim| may_help_others || claim.source.is_some());
+            keys.extend(helped.map(|claim| (*claim.head.key).clone()));
+        }
+        keys
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        let Some(wish) = Wish::of(world, key) else { return Plan::nothing() };
+        let planned = match allotment(world, &wish.name) {
+            None => wish.order().map(|spec| Plan::of(vec![order(&wish.name, &spec)])),
+            Some((object, _)) if object.terminating() => Ok(Plan::nothing()),
+            Some((object, allotment)) => wish.follow(object, allotment),
+        };
+        planned.unwrap_or_else(|why| tell(world, key, COMPONENT, (Severity::Warning, FAILED, why)))
+    }
+}
+
+fn driver_of(class: &Class) -> Option<&str> {
+    class.provisioner.as_deref().filter(|name| is_built_in(name))
+}
+
+/// A claim that waits for a built-in driver.
+struct Wish<'a> {
+    world: &'a World,
+    object: &'a Object,
+    claim: &'a Claim,
+    class: &'a Class,
+    driver: &'a str,
+    /// Of its Allotment and its volume.
+    name: String,
+}
+
+impl<'a> Wish<'a> {
+    fn of(world: &'a World, key: &ObjectKey) -> Option<Self> {
+        let (object, claim) = world.whole::<Claim>(key)?;
+        let class = claim.class(world)?;
+        let (driver, name) = (driver_of(class)?, format!("pvc-{}", object.uid()));
+        let asked = &claim.provisioning;
+        let is_asked =
+            asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
+        let is_served = claim.volume.is_some()
+            || claim.reserved(world).is_some()
+            || world.named::<Volume>("", &name).is_some();
+        ((is_asked || claim.source.is_some()) && !is_served && !object.terminating())
+            .then_some(Self { world, object, claim, class, driver, name })
+    }
+
+    /// What is to be made, or why nothing can be.
+    fn order(&self) -> Result<AllotmentSpec, String> {
+        let (claim, key) = (self.claim, &self.object.key);
+        self.check()?;
+        let mut spec = AllotmentSpec {
+            bytes: bytes(claim.shape.size),
+            block: claim.shape.is_block,
+            claim: format!("{}/{}", key.namespace, key.name),
+            made_for: self.object.uid().to_owned(),
+            ..AllotmentSpec::default()
+        };
+        if self.driver == NFS_DRIVER {
+            let needed =
+                |name| self.parameter(name).ok_or(format!("the class lacks parameters.{name}"));
+            let options = self.class.terms.mount_options.join(",");
+            spec.nfs = Some(AllotmentServer {
+                server: needed("server")?,
+                share: needed("share")?,
+                options,
+            });
+            spec.node_name = messenger(self.world).ok_or("no node is Ready")?.to_owned();
+            return Ok(spec);
+        }
+        spec.disk = self.parameter("disk").unwrap_or_default();
+        match (&claim.source, &claim.provisioning.node) {
+            (Some(named), _) => {
+                (spec.source, spec.node_name) = source::find(self.world, claim, named)?;
+            }
+            (None, Some(selected)) => spec.node_name.clone_from(selected),
+            (None, None) => spec.node_name = self.roomiest(&spec)?,
+        }
+        Ok(spec)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let (claim, is_local) = (self.claim, self.driver == LOCAL_DRIVER);
+        let known: &[&str] = if is_local { &["disk"] } else { &["server", "share"] };
+        let mut parameters = self.class.terms.parameters.keys();
+        if let Some(other) = parameters.find(|name| !known.contains(&name.as_str())) {
+            return Err(format!("{} has no parameter {other:?}, only {known:?}", self.driver));
+        }
+        let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
+        let lacking = [
+            (is_local && is_shared, "spec.accessModes for several nodes; NFS has them"),
+            (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
+            (!is_local && claim.source.is_some(), "spec.dataSource"),
+            (claim.selector.is_some(), "spec.selector"),
+            (claim.shape.tuning.is_some(), "spec.volumeAttributesClassName"),
+        ];
+        let lacks = lacking.into_iter().find_map(|(is_asked, what)| is_asked.then_some(what));
+        lacks.map_or(Ok(()), |what| Err(format!("{} does not support {what}", self.driver)))
+    }
+
+    fn parameter(&self, name: &str) -> Option<String> {
+        self.class.terms.parameters.get(name).filter(|value| !value.is_empty()).cloned()
+    }
+
+    /// For a class that waits for no pod.
+    fn roomiest(&self, spec: &AllotmentSpec) -> Result<String, String> {
+        let open = |node: &Node| {
+            let cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
+            filter::ready(node) && !cordoned && self.class.allows(node)
+        };
+        let nodes = self.world.all::<Node>().filter(|(_, node)| open(node));
+        let rooms = nodes.filter_map(|(key, _)| {
+            let machine = self.world.named::<Machine>("", &key.name)?;
+            Some((surveyor::rooms(machine, self.class).max()?, &key.name))
+        });
+        let best = rooms.max().filter(|(room, _)| *room >= spec.bytes);
+        best.map(|(_, node)| node.clone())
+            .ok_or(format!("no machine has room for {}", self.claim.shape.size))
+    }
+
+    /// What follows from the node's answer, or why the claim waits.
+    fn follow(&self, object: &Object, allotment: &Allotment) -> Result<Plan, String> {
+        let Allotment { spec, status, .. } = allotment;
+        let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());
+        let is_placed = spec.nfs.is_none() && spec.source.is_empty();
+        let mut anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        if spec.nfs.is_none() && self.world.node(node).is_none()
+            || is_placed && selected.is_some_and(|it| it != node)
+        {
+            return Ok(anew);
+        }
+        let why = format!("on {node}: {}", status.message);
+        match status.phase {
+            None | Some(AllotmentPhase::Erased) => Ok(Plan::nothing()),
+            Some(AllotmentPhase::Ready) => {
+                let step =
+                    Step::Create { resource: Volume::RESOURCE, object: self.volume(allotment) };
+                let message = format!("Successfully provisioned volume {}", self.name);
+                let mut plan = Plan::nothing();
+                plan.push_told(
+                    step,
+                    self.object.notice(
+                        COMPONENT,
+                        Severity::Normal,
+                        "ProvisioningSucceeded",
+                        message,
+                    ),
+                );
+                Ok(plan)
+            }
+            // Nobody has written to it yet.
+            Some(AllotmentPhase::Lost) => Ok(anew),
+            Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
+                let back = self
+                    .object
+                    .patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}));
+                anew.push_told(back, self.object.notice(COMPONENT, Severity::Warning, FAILED, why));
+                Ok(anew)
+            }
+            Some(AllotmentPhase::Refused)
+                if is_placed && self.roomiest(spec).is_ok_and(|it| it != *node) =>
+            {
+                Ok(anew)
+            }
+            Some(AllotmentPhase::Refused) => Err(why),
+        }
+    }
+
+    fn volume(&self, Allotment { spec, status, .. }: &Allotment) -> Value {
+        let (key, terms) = (&self.object.key, &self.class.terms);
+        let mut volume = json!({
+            "apiVersion": "v1", "kind": Volume::KIND,
+            "metadata": {"name": self.name, "annotations": {PROVISIONED_BY: self.driver}, "finalizers": [POLICY_PROTECTION]},
+            "spec": {
+                "capacity": {"storage": quantity(status.bytes.max(spec.bytes)).max(self.claim.shape.size).to_string()},
+                "accessModes": self.claim.shape.modes,
+                "volumeMode": if spec.block { "Block" } else { "Filesystem" },
+                "storageClassName": self.class.name,
+                "persistentVolumeReclaimPolicy": if terms.retains { "Retain" } else { "Delete" },
+                "claimRef": {"apiVersion": "v1", "kind": Claim::KIND, "namespace": key.namespace, "name": key.name, "uid": self.object.uid()},
+                "csi": {"driver": self.driver, "volumeHandle": self.name},
+            },
+        });
+        let own = &mut volume["spec"];
+        if !terms.mount_options.is_empty() && !spec.block {
+            own["mountOptions"] = json!(terms.mount_options);
+        }
+        if let Some(AllotmentServer { server, share, .. }) = &spec.nfs {
+            own["csi"]["volumeAttributes"] =
+                json!({"server": server, "share": share, "subDir": self.name});
+        } else {
+            let here = json!({"key": HOSTNAME, "operator": "In", "values": [spec.node_name]});
+            own["nodeAffinity"] =
+                json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}});
+        }
+        volume
+    }
+}

@@ -1,0 +1,102 @@
+//! A CSIStorageCapacity for each class of `local.podium.dev` and each machine that has told of its room.
+//!
+//! Keys stand for pairs: the class in the place of a namespace, and the node.
+
+use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, Room};
+use podium_types::names::derived;
+use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
+use serde_json::json;
+
+use super::quantity;
+use crate::controller::Controller;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::storage::{Capacity, Class};
+use crate::world::{Change, HOSTNAME, World};
+
+const NAMESPACE: &str = "kube-system";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Surveyor;
+
+impl Controller for Surveyor {
+    fn name(&self) -> &'static str {
+        "disk-surveyor"
+    }
+
+    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+        let pair = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
+        let name = change.key.name.as_str();
+        if room_changed(change) {
+            let classes = world.all::<Class>().filter(|(_, class)| is_local(class));
+            return classes.map(|(class, _)| pair(&class.name, name)).collect();
+        }
+        if change.sides_of::<Class>().any(|class| is_local(class)) {
+            return world.all::<Machine>().map(|(node, _)| pair(name, &node.name)).collect();
+        }
+        let told = change.sides_of::<Capacity>().filter_map(|it| {
+            Some(pair(&it.class, it.nodes.as_ref()?.match_labels.as_ref()?.get(HOSTNAME)?))
+        });
+        told.collect()
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        let (class, node) = (key.namespace.as_str(), key.name.as_str());
+        let name = format!("local-{}", derived::digest(&[class, node]));
+        let told =
+            world.whole::<Capacity>(&ObjectKey::new(Capacity::RESOURCE, NAMESPACE, name.clone()));
+        let pair = world
+            .named::<Machine>("", node)
+            .zip(world.named::<Class>("", class).filter(|it| is_local(it)));
+        let sizes = pair.and_then(|(machine, class)| {
+            let all = rooms(machine, class).fold(0, u64::saturating_add);
+            Some((quantity(all), quantity(rooms(machine, class).max()?)))
+        });
+        let Some((free, largest)) = sizes else {
+            return Plan::of(
+                told.map(|(object, _)| object.delete(Propagation::Background))
+                    .into_iter()
+                    .collect(),
+            );
+        };
+        let mut object =
+            json!({"capacity": free.to_string(), "maximumVolumeSize": largest.to_string()});
+        Plan::of(vec![match told {
+            Some((_, told)) if (told.free, told.largest) == (Some(free), Some(largest)) => {
+                return Plan::nothing();
+            }
+            Some((told, _)) => told.patch(None, object),
+            None => {
+                object["apiVersion"] = json!("storage.k8s.io/v1");
+                object["kind"] = json!(Capacity::KIND);
+                object["metadata"] = json!({"namespace": NAMESPACE, "name": name});
+                object["storageClassName"] = json!(class);
+                object["nodeTopology"] = json!({"matchLabels": {HOSTNAME: node}});
+                Step::Create { resource: Capacity::RESOURCE, object }
+            }
+        }])
+    }
+}
+
+/// The bytes that are left on each disk of a machine that the class may use.
+pub(super) fn rooms<'a>(machine: &'a Machine, class: &'a Class) -> impl Iterator<Item = u64> {
+    let wanted = class.terms.parameters.get("disk").filter(|disk| !disk.is_empty());
+    let usable =
+        said(machine).iter().filter(move |room| wanted.is_none_or(|disk| *disk == room.disk));
+    usable.map(|room| room.bytes)
+}
+
+pub(super) fn room_changed(change: &Change) -> bool {
+    let [before, after] =
+        [change.before::<Machine>(), change.after()].map(|it| it.map(|it| said(it)));
+    before.unwrap_or_default() != after.unwrap_or_default()
+}
+
+fn said(machine: &Machine) -> &[Room] {
+    machine.status.as_ref().map(|status| status.room.as_slice()).unwrap_or_default()
+}
+
+fn is_local(class: &Class) -> bool {
+    class.provisioner.as_deref() == Some(LOCAL_DRIVER)
+}

@@ -1,0 +1,232 @@
+//! The way of a claim to its volume.
+//!
+//! A claim that names none takes, in this order: a volume that is kept for it; the smallest free one that will do, unless its class
+//! waits for the first pod; the default class, if it has said nothing of a class; what the provisioner of its class makes.
+//! A pod that has come to its node without the scheduler counts as a first pod too. (Kubernetes lets it wait for ever.)
+//!
+//! Each plan is one write, over the revision that it was decided on: the volume names the claim, the claim names the volume, the
+//! claim's status says so. Whoever leads next goes on from any of these.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::storage::{
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE,
+};
+use podium_types::{Now, ObjectKey, Severity, Step};
+use serde_json::json;
+
+use super::{Claim, Class, Link, Volume, Word, claims_of, is_off, tell, users};
+use crate::controller::Controller;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::pod::Pod;
+use crate::world::{Change, World};
+
+pub(super) const COMPONENT: &str = "persistentvolume-controller";
+
+/// See the module. Its keys are claims.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Binder;
+
+impl Controller for Binder {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+        let (resource, name) = (&change.key.resource, || change.key.name.clone());
+        if *resource == Claim::RESOURCE {
+            return vec![(*change.key).clone()];
+        }
+        if let Some(pod) = change.after::<Pod>().filter(|pod| pod.bound()) {
+            let unbound = claims_of(world, pod).filter(|claim| claim.volume.is_none());
+            return unbound.map(|claim| (*claim.head.key).clone()).collect();
+        }
+        let (mut keys, mut links) = (Vec::new(), Vec::new());
+        if *resource == Class::RESOURCE {
+            links = vec![Link::Unbound(name()), Link::Unbound(String::new())];
+        } else if *resource == Node::RESOURCE && is_off(change.after::<Node>().map(|it| &**it)) {
+            links.push(Link::Selected(name()));
+        } else if *resource == Volume::RESOURCE {
+            links.push(Link::Names(name()));
+            let free = change.after::<Volume>().filter(|volume| volume.kept_for.is_none());
+            links.extend(free.map(|volume| Link::Unbound(volume.shape.class.clone())));
+            keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
+        }
+        let claims = links.iter().flat_map(|link| world.linked::<Claim>(link));
+        keys.extend(claims.map(|claim| (*claim.head.key).clone()));
+        keys
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+        let Some(claim) = world.get::<Claim>(key) else { return Plan::nothing() };
+        let next = match &claim.volume {
+            None if claim.head.terminating => Next::Rest,
+            None => find(world, claim, now),
+            Some(name) => keep(world, claim, name),
+        };
+        match next {
+            Next::Write(step) => Plan::of(vec![step]),
+            Next::Tell(word) => tell(world, key, COMPONENT, word),
+            Next::Wait(time) => Plan::wait(time),
+            Next::Rest => Plan::nothing(),
+        }
+    }
+
+    /// Claims that choose among the same volumes do so one after the other: at once, all would choose the same.
+    fn family(&self, world: &World, key: &ObjectKey) -> ObjectKey {
+        let class =
+            world.get::<Claim>(key).filter(|it| it.volume.is_none()).map(|it| &it.shape.class);
+        match class.filter(|it| world.linked::<Volume>(&Link::Free((*it).clone())).next().is_some())
+        {
+            Some(class) => ObjectKey::new(Class::RESOURCE, "", class),
+            None => key.clone(),
+        }
+    }
+}
+
+enum Next {
+    Write(Step),
+    Tell(Word),
+    Wait(Duration),
+    Rest,
+}
+
+/// For a claim that names no volume.
+fn find(world: &World, claim: &Claim, now: Now) -> Next {
+    let class = claim.class(world);
+    let free = || match host(world, claim) {
+        _ if class.is_none_or(|it| !it.waits) => claim.offers(world).first().copied(),
+        Some((_, node)) => claim.offers(world).into_iter().find(|volume| volume.reaches(node)),
+        None => None,
+    };
+    if let Some(volume) = claim.reserved(world).or_else(free) {
+        if !volume.has_met(claim) {
+            return Next::Write(volume.give_to(claim));
+        }
+        return Next::Write(claim.head.patch(
+            None,
+            json!({
+                "metadata": {"annotations": {BIND_COMPLETED: "yes", BOUND_BY_CONTROLLER: "yes"}},
+                "spec": {"volumeName": volume.head.key.name},
+            }),
+        ));
+    }
+    if let Some(default) = default_class(world).filter(|_| !claim.names_class) {
+        return Next::Write(claim.head.patch(None, json!({"spec": {"storageClassName": default}})));
+    }
+    match (class, claim.shape.class.as_str()) {
+        (Some(class), _) => provision(world, claim, class, now),
+        (None, "") => {
+            let why = "no persistent volumes available for this claim and no storage class is set";
+            Next::Tell((Severity::Normal, "FailedBinding", why.to_owned()))
+        }
+        (None, name) => {
+            let why = format!("storageclass.storage.k8s.io {name:?} not found");
+            Next::Tell((Severity::Warning, "ProvisioningFailed", why))
+        }
+    }
+}
+
+/// The node of a pod that has not waited for the claim to be bound, and its name.
+fn host<'a>(world: &'a World, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
+    let pods = users(world, claim).filter(|pod| pod.active());
+    let mut nodes = pods.filter_map(|pod| Some((&*pod.node, &**world.node(&pod.node)?)));
+    nodes.find(|(_, node)| !is_off(Some(node)))
+}
+
+/// The newest of those that are marked.
+fn default_class(world: &World) -> Option<&str> {
+    let marked =
+        world.all::<Class>().filter_map(|(_, it)| Some((Reverse(it.default_since?), &it.name)));
+    marked.min().map(|(_, name)| name.as_str())
+}
+
+fn provision(world: &World, claim: &Claim, class: &Class, now: Now) -> Next {
+    let annotate =
+        |notes| Next::Write(claim.head.patch(None, json!({"metadata": {"annotations": notes}})));
+    match &claim.provisioning.node {
+        // The provisioner that would give the node back may have run on it.
+        Some(node) if is_off(world.node(node).map(|it| &**it)) => {
+            return annotate(json!({SELECTED_NODE: null}));
+        }
+        None if class.waits => {
+            let is_served =
+                |(_, node): &(&str, &Node)| class.provisioner.is_some() && class.allows(node);
+            if let Some((node, _)) = host(world, claim).filter(is_served) {
+                return claim
+                    .pause(now)
+                    .map_or_else(|| Next::Write(claim.select(node, now)), Next::Wait);
+            }
+            let why = "waiting for first consumer to be created before binding";
+            return Next::Tell((Severity::Normal, "WaitForFirstConsumer", why.to_owned()));
+        }
+        Some(_) | None => {}
+    }
+    match &class.provisioner {
+        None => {
+            let why = format!(
+                "no volume of class {} is free that would do, and nobody makes any",
+                class.name
+            );
+            Next::Tell((Severity::Warning, "FailedBinding", why))
+        }
+        Some(name) if claim.provisioning.provisioner.as_ref() != Some(name) => {
+            annotate(json!({PROVISIONER: name, PROVISIONER_BETA: name}))
+        }
+        Some(name) => {
+            let why = format!("Waiting for a volume to be created by the provisioner '{name}'");
+            Next::Tell((Severity::Normal, "ExternalProvisioning", why))
+        }
+    }
+}
+
+/// For a claim that names a volume, whether it wishes for it or has it.
+fn keep(world: &World, claim: &Claim, name: &str) -> Next {
+    let denied = |lost: &'static str, why: String| match claim.phase.as_str() {
+        _ if !claim.completed => Next::Tell((Severity::Warning, "FailedBinding", why)),
+        "Lost" => Next::Tell((Severity::Warning, lost, why)),
+        _ => Next::Write(claim.head.patch(Some("status"), json!({"status": {"phase": "Lost"}}))),
+    };
+    let Some(volume) = world.named::<Volume>("", name) else {
+        return denied("ClaimLost", format!("there is no volume {name:?}"));
+    };
+    if volume.has_met(claim) {
+        return complete(claim, volume);
+    }
+    if volume.kept_for.is_some() && !volume.awaits(claim) {
+        return denied(
+            "ClaimMisbound",
+            format!("volume {name:?} already bound to a different claim"),
+        );
+    }
+    match volume.misfit(claim) {
+        Some(why) => {
+            denied("ClaimLost", format!("Cannot bind to requested volume {name:?}: {why}"))
+        }
+        None if claim.head.terminating => Next::Rest,
+        None => Next::Write(volume.give_to(claim)),
+    }
+}
+
+/// For a claim and a volume that name each other. From then on, size and attributes in the status are written by who changes them.
+fn complete(claim: &Claim, volume: &Volume) -> Next {
+    if !claim.completed {
+        let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
+        return Next::Write(claim.head.patch(None, patch));
+    }
+    if claim.phase != "Bound" {
+        let has = &volume.shape;
+        return Next::Write(claim.head.patch(Some("status"), json!({"status": {
+            "phase": "Bound", "accessModes": has.modes, "capacity": {"storage": has.size.to_string()},
+            "currentVolumeAttributesClassName": has.tuning,
+        }})));
+    }
+    if claim.shape.size > claim.capacity.max(volume.shape.size) {
+        let why = format!("waiting for the driver to grow the volume to {}", claim.shape.size);
+        return Next::Tell((Severity::Normal, "ExternalExpanding", why));
+    }
+    Next::Rest
+}

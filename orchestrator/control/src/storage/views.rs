@@ -1,0 +1,502 @@
+//! The kinds of storage as controllers see them: what they decide by, and what follows from two of them alone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::k8s::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm};
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use podium_types::kind::resources;
+use podium_types::object::{self, at, list_at, str_at};
+use podium_types::storage::{self, ACCESS_MODES};
+use podium_types::time::parse_time;
+use podium_types::{GroupResource, Now, ObjectKey, Quantity, Step, quantity};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Link, claim_key};
+use crate::object::{Typed, View};
+use crate::pod::{ClaimUse, rest_of};
+use crate::scheduler::selector;
+use crate::selector::{Labels, selects};
+use crate::world::World;
+
+/// On a claim: the node that the scheduler has selected last, and when. It stays when a provisioner gives the node back.
+const TRIED: &str = "podium.dev/last-selected-node";
+/// Between two selections for one claim, so that a provisioner that refuses all is not asked as fast as both can write.
+const PAUSE: Duration = Duration::from_secs(3);
+
+/// Which object a view is of.
+#[derive(Debug)]
+pub(crate) struct Head {
+    pub(crate) key: Arc<ObjectKey>,
+    pub(crate) uid: String,
+    revision: u64,
+    pub(crate) terminating: bool,
+}
+
+/// A PersistentVolumeClaim.
+#[derive(Debug)]
+pub struct Claim {
+    pub(crate) head: Head,
+    pub(crate) shape: Shape,
+    /// Whether it says anything of a class, if only that it wants none.
+    pub(crate) names_class: bool,
+    pub(crate) selector: Option<LabelSelector>,
+    /// What it begins as a copy of: `dataSourceRef`, or else `dataSource`.
+    pub(crate) source: Option<Value>,
+    /// `status.conditions`.
+    pub(crate) conditions: Vec<Value>,
+    /// The volume that it names.
+    pub(crate) volume: Option<String>,
+    /// The uid of its controller.
+    owner: Option<String>,
+    pub(crate) provisioning: Provisioning,
+    /// Whether it has ever had its volume.
+    pub(crate) completed: bool,
+    pub(crate) phase: String,
+    /// The VolumeAttributesClasses that it has or is about to have.
+    pub(crate) tunings: Vec<String>,
+    /// `status.capacity`.
+    pub(crate) capacity: Quantity,
+}
+
+/// How far it is with having a volume made for a claim.
+#[derive(Debug)]
+pub(crate) struct Provisioning {
+    /// Who is asked.
+    pub(crate) provisioner: Option<String>,
+    /// For which node.
+    pub(crate) node: Option<String>,
+    /// See [`TRIED`].
+    pub(crate) tried: Option<(String, Timestamp)>,
+}
+
+/// What a claim asks for, and a volume has.
+#[derive(Debug)]
+pub(crate) struct Shape {
+    /// Empty for none.
+    pub(crate) class: String,
+    pub(crate) size: Quantity,
+    pub(crate) modes: Vec<&'static str>,
+    pub(crate) is_block: bool,
+    /// The VolumeAttributesClass.
+    pub(crate) tuning: Option<String>,
+}
+
+/// A PersistentVolume.
+#[derive(Debug)]
+pub struct Volume {
+    pub(crate) head: Head,
+    pub(crate) shape: Shape,
+    labels: Labels,
+    /// The claim that it is kept for, with its uid once the two have met.
+    pub(crate) kept_for: Option<(ObjectKey, Option<String>)>,
+    /// Whether the cluster has chosen that claim.
+    pub(crate) was_chosen: bool,
+    pub(crate) was_provisioned: bool,
+    /// Whether it is deleted with its claim.
+    pub(crate) is_deleted_after: bool,
+    /// Driver and handle.
+    pub(crate) csi: Option<(String, String)>,
+    /// See [`storage::unique_name`].
+    pub(crate) unique_name: Option<String>,
+    /// Where it can be opened; everywhere if there are none.
+    pub(crate) places: Vec<NodeSelectorTerm>,
+    pub(crate) phase: String,
+}
+
+/// A StorageClass.
+#[derive(Debug)]
+pub struct Class {
+    pub(crate) name: String,
+    /// `None` if its volumes are made by hand.
+    pub(crate) provisioner: Option<String>,
+    /// Whether its claims wait for their first pod.
+    pub(crate) waits: bool,
+    /// When it was made, if it is marked as the default.
+    pub(crate) default_since: Option<Timestamp>,
+    /// Where its volumes may be made; everywhere if there are none.
+    pub(crate) places: Vec<NodeSelectorTerm>,
+    pub(crate) terms: Terms,
+}
+
+/// What a class tells its provisioner.
+#[derive(Debug)]
+pub(crate) struct Terms {
+    pub(crate) parameters: std::collections::BTreeMap<String, String>,
+    pub(crate) mount_options: Vec<String>,
+    /// Whether its volumes outlive their claims.
+    pub(crate) retains: bool,
+}
+
+/// A VolumeAttachment.
+#[derive(Debug)]
+pub struct Attachment {
+    pub(crate) head: Head,
+    pub(crate) volume: String,
+    pub(crate) node: String,
+    pub(crate) is_attached: bool,
+    /// Why the driver has not attached it.
+    pub(crate) error: Option<String>,
+}
+
+/// A CSIDriver.
+#[derive(Debug)]
+pub struct Driver {
+    pub(crate) attaches: bool,
+    /// Whether CSIStorageCapacities say where it has room.
+    pub(crate) tells_room: bool,
+    /// Whether pods with its volumes are kept off nodes that it does not run on.
+    pub(crate) must_be_there: bool,
+}
+
+/// A CSINode: its drivers, and how many volumes each can have there if it has a limit.
+#[derive(Debug)]
+pub struct NodeDrivers(pub(crate) Vec<(String, Option<usize>)>);
+
+/// A CSIStorageCapacity.
+#[derive(Debug)]
+pub struct Capacity {
+    pub(crate) class: String,
+    /// `None` selects no node.
+    pub(crate) nodes: Option<LabelSelector>,
+    pub(crate) free: Option<Quantity>,
+    /// The size of the largest volume.
+    pub(crate) largest: Option<Quantity>,
+}
+
+macro_rules! views {
+    ($($view:ident = $kind:literal in $resource:ident;)*) => {
+        $(impl Typed for $view {
+            const RESOURCE: GroupResource = resources::$resource;
+            const KIND: &'static str = $kind;
+            fn of(view: &View) -> Option<&Arc<Self>> {
+                if let View::$view(object) = view { Some(object) } else { None }
+            }
+        })*
+
+        /// Reads an object of one of these kinds; `None` for other kinds.
+        pub(crate) fn read(key: &Arc<ObjectKey>, revision: u64, json: &[u8]) -> Option<Result<View, serde_json::Error>> {
+            $(if key.resource == $view::RESOURCE {
+                return Some(serde_json::from_slice(json).and_then(|object: Value| {
+                    Ok(View::$view(Arc::new($view::read(Head::read(key, revision, &object), &object)?)))
+                }));
+            })*
+            None
+        }
+    };
+}
+
+views! {
+    Claim = "PersistentVolumeClaim" in PERSISTENT_VOLUME_CLAIMS;
+    Volume = "PersistentVolume" in PERSISTENT_VOLUMES;
+    Class = "StorageClass" in STORAGE_CLASSES;
+    Attachment = "VolumeAttachment" in VOLUME_ATTACHMENTS;
+    Driver = "CSIDriver" in CSI_DRIVERS;
+    NodeDrivers = "CSINode" in CSI_NODES;
+    Capacity = "CSIStorageCapacity" in CSI_STORAGE_CAPACITIES;
+}
+
+type Read<T> = Result<T, serde_json::Error>;
+
+impl Head {
+    fn read(key: &Arc<ObjectKey>, revision: u64, object: &Value) -> Self {
+        let terminating = object::deletion_timestamp(object).is_some();
+        Self { key: Arc::clone(key), uid: object::uid(object).to_owned(), revision, terminating }
+    }
+
+    /// The step that changes the object, if nobody has since.
+    pub(crate) fn patch(&self, subresource: Option<&'static str>, mut patch: Value) -> Step {
+        patch["metadata"]["uid"] = json!(self.uid);
+        patch["metadata"]["resourceVersion"] = json!(self.revision.to_string());
+        Step::Patch { key: (*self.key).clone(), subresource, patch }
+    }
+}
+
+impl Shape {
+    fn read(object: &Value, size: Quantity) -> Self {
+        let modes = list_at(object, &["spec", "accessModes"]);
+        let known = ACCESS_MODES.into_iter().map(|(mode, _)| mode);
+        Self {
+            class: storage::class_of(object).to_owned(),
+            size,
+            modes: known.filter(|mode| modes.iter().any(|it| it == mode)).collect(),
+            is_block: storage::is_block(object),
+            tuning: text(object, &["spec", "volumeAttributesClassName"]),
+        }
+    }
+}
+
+impl Claim {
+    fn read(head: Head, object: &Value) -> Read<Self> {
+        let noted = |key| object::annotation(object, key).map(str::to_owned);
+        let tried = object::annotation(object, TRIED).and_then(|it| it.split_once(' '));
+        let shape = Shape::read(object, storage::requested(object));
+        let tunings = [
+            shape.tuning.clone(),
+            text(object, &["status", "currentVolumeAttributesClassName"]),
+            text(object, &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"]),
+        ];
+        Ok(Self {
+            head,
+            shape,
+            names_class: storage::names_class(object),
+            selector: Deserialize::deserialize(at(object, &["spec", "selector"]))?,
+            source: ["dataSourceRef", "dataSource"]
+                .iter()
+                .find_map(|it| object["spec"].get(it))
+                .cloned(),
+            conditions: list_at(object, &["status", "conditions"]).to_vec(),
+            volume: text(object, &["spec", "volumeName"]),
+            owner: object::controller_of(object).map(|owner| owner.uid.to_owned()),
+            provisioning: Provisioning {
+                provisioner: noted(storage::PROVISIONER),
+                node: noted(storage::SELECTED_NODE).filter(|node| !node.is_empty()),
+                tried: tried.and_then(|(node, when)| Some((node.to_owned(), parse_time(when)?))),
+            },
+            completed: noted(storage::BIND_COMPLETED).is_some(),
+            phase: text(object, &["status", "phase"]).unwrap_or_default(),
+            tunings: tunings.into_iter().flatten().collect(),
+            capacity: quantity::of(at(object, &["status", "capacity", "storage"]))
+                .unwrap_or_default(),
+        })
+    }
+
+    /// Whether it is the one that a pod means: an ephemeral volume takes none that merely has its name.
+    pub(crate) fn serves(&self, wanted: &ClaimUse) -> bool {
+        wanted.made.as_ref().is_none_or(|made| self.owner.as_deref() == Some(&*made.pod_uid))
+    }
+
+    /// The step that asks for its volume to be made for a node.
+    pub(crate) fn select(&self, node: &str, now: Now) -> Step {
+        let notes = json!({storage::SELECTED_NODE: node, TRIED: format!("{node} {}", now.time())});
+        self.head.patch(None, json!({"metadata": {"annotations": notes}}))
+    }
+
+    /// How long it is until a node may be selected again.
+    pub(crate) fn pause(&self, now: Now) -> Option<Duration> {
+        rest_of(PAUSE, self.provisioning.tried.as_ref()?.1, now)
+    }
+
+    pub(crate) fn is_for_one_pod(&self) -> bool {
+        self.shape.modes == ["ReadWriteOncePod"]
+    }
+
+    pub(crate) fn class<'a>(&self, world: &'a World) -> Option<&'a Class> {
+        world.named::<Class>("", &self.shape.class).map(|class| &**class)
+    }
+
+    /// Its volume, if the two name each other.
+    pub(crate) fn bound<'a>(&self, world: &'a World) -> Option<&'a Volume> {
+        let volume: &Volume = world.named::<Volume>("", self.volume.as_ref()?)?;
+        volume.has_met(self).then_some(volume)
+    }
+
+    /// The volume that is kept for it and will do, while it names none. One that it has met comes first.
+    pub(crate) fn reserved<'a>(&self, world: &'a World) -> Option<&'a Volume> {
+        let kept = world.linked::<Volume>(&Link::KeptFor((*self.head.key).clone()));
+        let kept = kept.filter(|volume| volume.has_met(self) || volume.awaits(self));
+        kept.filter(|volume| volume.misfit(self).is_none())
+            .min_by_key(|volume| !volume.has_met(self))
+    }
+
+    /// The free volumes that it could have, the smallest first.
+    pub(crate) fn offers<'a>(&self, world: &'a World) -> Vec<&'a Volume> {
+        let is_selected = |volume: &&Volume| {
+            self.selector.as_ref().is_none_or(|selector| selects(selector, Some(&volume.labels)))
+        };
+        let free = world.linked::<Volume>(&Link::Free(self.shape.class.clone()));
+        let mut offers: Vec<_> =
+            free.filter(|it| it.misfit(self).is_none()).filter(is_selected).collect();
+        offers.sort_by_key(|volume| (volume.shape.size, volume.shape.modes.len()));
+        offers
+    }
+}
+
+impl Volume {
+    fn read(head: Head, object: &Value) -> Read<Self> {
+        let (spec, noted) = (&object["spec"], |key| object::annotation(object, key).is_some());
+        let kept_for = text(spec, &["claimRef", "name"]).map(|name| {
+            let namespace = str_at(spec, &["claimRef", "namespace"]).unwrap_or_default();
+            (claim_key(namespace, &name), text(spec, &["claimRef", "uid"]))
+        });
+        let places = at(spec, &["nodeAffinity", "required", "nodeSelectorTerms"]);
+        Ok(Self {
+            head,
+            shape: Shape::read(object, storage::capacity(object)),
+            labels: object::labels(object)
+                .map(|(key, it)| (key.to_owned(), it.to_owned()))
+                .collect(),
+            kept_for,
+            was_chosen: noted(storage::BOUND_BY_CONTROLLER),
+            was_provisioned: noted(storage::PROVISIONED_BY),
+            is_deleted_after: spec["persistentVolumeReclaimPolicy"] == "Delete",
+            csi: text(spec, &["csi", "driver"]).zip(text(spec, &["csi", "volumeHandle"])),
+            unique_name: storage::unique_name(object),
+            places: Option::<Vec<_>>::deserialize(places)?.unwrap_or_default(),
+            phase: text(object, &["status", "phase"]).unwrap_or_default(),
+        })
+    }
+
+    /// Whether it is kept for this very claim.
+    pub(crate) fn has_met(&self, claim: &Claim) -> bool {
+        matches!(&self.kept_for, Some((key, Some(uid))) if *uid == claim.head.uid && *key == *claim.head.key)
+    }
+
+    /// Whether it is kept for whichever claim has this one's name.
+    pub(crate) fn awaits(&self, claim: &Claim) -> bool {
+        matches!(&self.kept_for, Some((key, None)) if *key == *claim.head.key)
+    }
+
+    /// The claim that it has met, while that is there.
+    pub(crate) fn claim<'a>(&self, world: &'a World) -> Option<&'a Claim> {
+        let claim: &Claim = world.get::<Claim>(&self.kept_for.as_ref()?.0)?;
+        self.has_met(claim).then_some(claim)
+    }
+
+    /// Why it will not do for a claim. Who keeps a volume for a claim has decided about its class.
+    pub(crate) fn misfit(&self, claim: &Claim) -> Option<&'static str> {
+        let (has, wants) = (&self.shape, &claim.shape);
+        let against = [
+            (self.head.terminating && !self.has_met(claim), "it is being deleted"),
+            (has.size < wants.size, "it is too small"),
+            (
+                self.kept_for.is_none() && has.class != wants.class,
+                "its storageClassName is another",
+            ),
+            (has.is_block != wants.is_block, "its volumeMode is another"),
+            (
+                !wants.modes.iter().all(|it| has.modes.contains(it)),
+                "it lacks one of the accessModes",
+            ),
+            (has.tuning != wants.tuning, "its volumeAttributesClassName is another"),
+        ];
+        against.into_iter().find_map(|(holds, why)| holds.then_some(why))
+    }
+
+    /// Whether several nodes may open it for a claim: all may write, or none does.
+    pub(crate) fn is_shared_by(&self, claim: &Claim) -> bool {
+        self.shape.modes.contains(&"ReadWriteMany") || claim.shape.modes == ["ReadOnlyMany"]
+    }
+
+    pub(crate) fn reaches(&self, node: &Node) -> bool {
+        is_among(&self.places, node)
+    }
+
+    /// The name of its VolumeAttachment for a node, if it is a driver's.
+    pub(crate) fn attachment_name(&self, node: &str) -> Option<String> {
+        self.csi.as_ref().map(|(driver, handle)| storage::attachment_name(driver, handle, node))
+    }
+
+    /// The step that gives it to a claim.
+    pub(crate) fn give_to(&self, claim: &Claim) -> Step {
+        let ObjectKey { namespace, name, .. } = &*claim.head.key;
+        let mut patch = json!({"spec": {"claimRef": {
+            "apiVersion": "v1", "kind": Claim::KIND, "namespace": namespace, "name": name, "uid": claim.head.uid,
+        }}});
+        if self.kept_for.is_none() {
+            patch["metadata"] = json!({"annotations": {storage::BOUND_BY_CONTROLLER: "yes"}});
+        }
+        self.head.patch(None, patch)
+    }
+}
+
+#[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
+impl Class {
+    fn read(_: Head, object: &Value) -> Read<Self> {
+        let requirement = |it: &Value| NodeSelectorRequirement {
+            key: text(it, &["key"]).unwrap_or_default(),
+            operator: "In".to_owned(),
+            values: Deserialize::deserialize(&it["values"]).ok(),
+        };
+        let term = |it: &Value| NodeSelectorTerm {
+            match_expressions: Some(
+                list_at(it, &["matchLabelExpressions"]).iter().map(requirement).collect(),
+            ),
+            match_fields: None,
+        };
+        Ok(Self {
+            name: object::name(object).to_owned(),
+            provisioner: text(object, &["provisioner"]).filter(|it| it != storage::NO_PROVISIONER),
+            terms: Terms {
+                parameters: Deserialize::deserialize(&object["parameters"]).unwrap_or_default(),
+                mount_options: Deserialize::deserialize(&object["mountOptions"])
+                    .unwrap_or_default(),
+                retains: object["reclaimPolicy"] == "Retain",
+            },
+            waits: object["volumeBindingMode"] == "WaitForFirstConsumer",
+            default_since: object::creation_timestamp(object)
+                .filter(|_| storage::is_default(object)),
+            places: list_at(object, &["allowedTopologies"]).iter().map(term).collect(),
+        })
+    }
+
+    pub(crate) fn allows(&self, node: &Node) -> bool {
+        is_among(&self.places, node)
+    }
+}
+
+#[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
+impl Attachment {
+    fn read(head: Head, object: &Value) -> Read<Self> {
+        Ok(Self {
+            head,
+            volume: text(object, &["spec", "source", "persistentVolumeName"]).unwrap_or_default(),
+            node: text(object, &["spec", "nodeName"]).unwrap_or_default(),
+            is_attached: object::bool_at(object, &["status", "attached"]),
+            error: text(object, &["status", "attachError", "message"]),
+        })
+    }
+
+    /// Its volume, if it has the name that the cluster gives: others are the business of who has made them.
+    pub(crate) fn of_cluster<'a>(&self, world: &'a World) -> Option<&'a Volume> {
+        let volume: &Volume = world.named::<Volume>("", &self.volume)?;
+        (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)
+    }
+}
+
+#[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
+impl Driver {
+    fn read(_: Head, object: &Value) -> Read<Self> {
+        Ok(Self {
+            attaches: storage::needs_attachment(Some(object)),
+            tells_room: object::bool_at(object, &["spec", "storageCapacity"]),
+            must_be_there: object::bool_at(object, &["spec", "preventPodSchedulingIfMissing"]),
+        })
+    }
+}
+
+impl NodeDrivers {
+    fn read(_: Head, object: &Value) -> Read<Self> {
+        let driver = |it: &Value| -> Read<_> {
+            let most = Deserialize::deserialize(&it["allocatable"]["count"])?;
+            Ok((text(it, &["name"]).unwrap_or_default(), most))
+        };
+        list_at(object, &["spec", "drivers"]).iter().map(driver).collect::<Read<_>>().map(Self)
+    }
+}
+
+impl Capacity {
+    fn read(_: Head, object: &Value) -> Read<Self> {
+        Ok(Self {
+            class: text(object, &["storageClassName"]).unwrap_or_default(),
+            nodes: Deserialize::deserialize(&object["nodeTopology"])?,
+            free: quantity::of(&object["capacity"]),
+            largest: quantity::of(&object["maximumVolumeSize"]),
+        })
+    }
+
+    pub(crate) fn is_for(&self, node: &Node) -> bool {
+        self.nodes.as_ref().is_some_and(|nodes| selects(nodes, node.metadata.labels.as_ref()))
+    }
+}
+
+fn is_among(places: &[NodeSelectorTerm], node: &Node) -> bool {
+    places.is_empty() || places.iter().any(|term| selector::matches(term, node))
+}
+
+/// A text that is there and not empty.
+fn text(object: &Value, path: &[&str]) -> Option<String> {
+    str_at(object, path).filter(|text| !text.is_empty()).map(str::to_owned)
+}

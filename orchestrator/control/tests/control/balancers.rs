@@ -1,0 +1,213 @@
+//! Addresses of pools: who gets which, who announces it, and what is left to a cloud.
+
+use std::time::Duration;
+
+use podium_types::kind::resources;
+use podium_types::kinds::podium::address_pool::{CLASS, WANTED_ADDRESSES, WANTED_POOL};
+use podium_types::kinds::podium::announcement::OFFER;
+use podium_types::{ObjectKey, Propagation};
+use serde_json::{Value, json};
+
+use crate::assert_at_rest;
+use crate::support::cluster::Cluster;
+use crate::support::objects::{self, node_key, service_key};
+
+const NONE: [&str; 0] = [];
+
+fn own(kind: &str, name: &str, spec: Value) -> Value {
+    json!({"apiVersion": "podium.dev/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+fn pool(name: &str, addresses: &str) -> Value {
+    own("AddressPool", name, json!({"addresses": [addresses]}))
+}
+
+fn offer(cluster: &mut Cluster, node: &str, offer: Option<Value>) {
+    let annotations = json!({OFFER: offer.map(|it| it.to_string())});
+    cluster.patch(&node_key(node), None, json!({"metadata": {"annotations": annotations}}));
+    cluster.settle();
+}
+
+/// Three nodes on 192.0.2.0/24, and the pool `lan` of .200 to .202.
+fn cluster() -> Cluster {
+    let mut cluster = crate::cluster(3);
+    for node in ["n1", "n2", "n3"] {
+        offer(&mut cluster, node, Some(json!({"networks": ["192.0.2.0/24"]})));
+    }
+    cluster.put(pool("lan", "192.0.2.200-192.0.2.202"));
+    cluster
+}
+
+fn balanced(cluster: &mut Cluster, name: &str, annotations: Value, mut spec: Value) -> ObjectKey {
+    let mut service = objects::service(name, name);
+    service["metadata"]["annotations"] = annotations;
+    spec["type"] = json!("LoadBalancer");
+    let key = cluster.make_with(service, spec);
+    cluster.settle();
+    key
+}
+
+fn plain(cluster: &mut Cluster, name: &str) -> ObjectKey {
+    balanced(cluster, name, json!({}), json!({}))
+}
+
+/// Its address, or why it has none.
+fn has(cluster: &Cluster, service: &ObjectKey) -> String {
+    let status = cluster.status(service);
+    let address = status["loadBalancer"]["ingress"][0]["ip"].as_str();
+    address.or(status["conditions"][0]["reason"].as_str()).unwrap_or_default().to_owned()
+}
+
+fn announcers(cluster: &Cluster, address: &str) -> Vec<String> {
+    let given = cluster.api.get(&ObjectKey::new(resources::ANNOUNCEMENTS, "", address));
+    serde_json::from_value(given.expect("given")["spec"]["nodes"].take()).unwrap_or_default()
+}
+
+#[test]
+fn an_address_is_given_once_stays_and_is_freed_for_who_waits() {
+    let mut cluster = cluster();
+    let own = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.201"}]}});
+    cluster.patch(&node_key("n1"), Some("status"), own);
+    let [a, b, c] = ["a", "b", "c"].map(|name| plain(&mut cluster, name));
+    let all = |cluster: &Cluster| [&a, &b, &c].map(|it| has(cluster, it));
+    assert_eq!(all(&cluster), ["192.0.2.200", "192.0.2.202", "PoolExhausted"]);
+    assert_eq!(cluster.told("PoolExhausted").len(), 1);
+    let lan = ObjectKey::new(resources::ADDRESS_POOLS, "", "lan");
+    assert_eq!(cluster.status(&lan), json!({"size": 3, "used": 2}));
+    cluster.respec(&a, json!({"type": "ClusterIP"}));
+    cluster.settle();
+    assert_eq!(all(&cluster), ["", "192.0.2.202", "192.0.2.200"]);
+    let record = ObjectKey::new(resources::ANNOUNCEMENTS, "", "192.0.2.202");
+    cluster.delete(&record, Propagation::Background);
+    cluster.delete(&c, Propagation::Background);
+    cluster.settle();
+    assert_eq!(has(&cluster, &b), "192.0.2.202", "its record is made anew");
+    assert_eq!(cluster.names(&resources::ANNOUNCEMENTS), ["192.0.2.202"]);
+    cluster.delete(&lan, Propagation::Background);
+    cluster.settle();
+    assert_eq!(has(&cluster, &b), "");
+    assert_eq!(cluster.names(&resources::ANNOUNCEMENTS), NONE);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn services_that_come_at_once_get_different_addresses_in_whatever_order() {
+    let mut cluster = cluster();
+    let names = ["a", "b", "c", "d"];
+    for name in names {
+        cluster.make_with(objects::service(name, name), json!({"type": "LoadBalancer"}));
+    }
+    cluster.scramble(|_| {});
+    let mut all = names.map(|name| has(&cluster, &service_key("default", name)));
+    all.sort();
+    assert_eq!(all, ["192.0.2.200", "192.0.2.201", "192.0.2.202", "PoolExhausted"]);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_service_gets_what_it_names_if_it_may() {
+    let mut cluster = cluster();
+    cluster.make_with(pool("dear", "192.0.2.10-192.0.2.11"), json!({"onRequest": true}));
+    let theirs = json!({"namespaceSelector": {"matchLabels": {"team": "a"}}});
+    cluster.make_with(pool("theirs", "192.0.2.20"), theirs);
+    for (name, annotations, spec, gets) in [
+        ("a", json!({}), json!({}), "192.0.2.200"),
+        ("b", json!({WANTED_POOL: "dear"}), json!({}), "192.0.2.10"),
+        ("c", json!({}), json!({"loadBalancerIP": "192.0.2.11"}), "192.0.2.11"),
+        ("d", json!({WANTED_ADDRESSES: "192.0.2.11"}), json!({}), "AddressNotAvailable"),
+        ("e", json!({WANTED_ADDRESSES: "fd00::1"}), json!({}), "AddressNotAvailable"),
+        ("f", json!({WANTED_POOL: "theirs"}), json!({}), "NoPool"),
+        ("g", json!({}), json!({"loadBalancerClass": CLASS}), "192.0.2.201"),
+        ("h", json!({}), json!({"loadBalancerClass": "example.com/other"}), ""),
+        ("i", json!({}), json!({"loadBalancerIP": "203.0.113.1"}), ""),
+    ] {
+        let key = balanced(&mut cluster, name, annotations, spec);
+        assert_eq!(has(&cluster, &key), gets, "{name}");
+    }
+    let team = json!({"metadata": {"labels": {"team": "a"}}});
+    cluster.patch(&objects::namespace_key("default"), None, team);
+    cluster.respec(&service_key("default", "c"), json!({"loadBalancerIP": "192.0.2.202"}));
+    cluster.settle();
+    let now = ["c", "d", "f"].map(|name| has(&cluster, &service_key("default", name)));
+    assert_eq!(now, ["192.0.2.202", "192.0.2.11", "192.0.2.20"]);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn an_address_moves_when_its_node_dies_is_drained_or_leaves_and_not_back() {
+    let mut cluster = cluster();
+    cluster.lead("n1");
+    plain(&mut cluster, "web");
+    let who = |cluster: &Cluster| announcers(cluster, "192.0.2.200").concat();
+    let first = who(&cluster);
+    let second = if first == "n2" { "n3" } else { "n2" };
+    assert_ne!(first, "n1");
+    cluster.silence(&first, true);
+    cluster.settle_for(Duration::from_millis(4500));
+    assert_eq!(who(&cluster), second);
+    cluster.silence(&first, false);
+    cluster.settle_for(Duration::from_secs(10));
+    assert_eq!(who(&cluster), second);
+    cluster.respec(&node_key(second), json!({"unschedulable": true}));
+    cluster.settle();
+    assert_eq!(who(&cluster), first);
+    offer(&mut cluster, "n1", Some(json!({"networks": ["198.51.100.0/24"]})));
+    offer(&mut cluster, &first, None);
+    assert_eq!(who(&cluster), second, "a cordoned node is better than none");
+    offer(&mut cluster, second, None);
+    assert_eq!(cluster.told("NotAnnounced"), ["192.0.2.200 is announced by no node"]);
+}
+
+#[test]
+fn under_the_policy_local_an_address_follows_the_endpoints() {
+    let mut cluster = cluster();
+    balanced(&mut cluster, "web", json!({}), json!({"externalTrafficPolicy": "Local"}));
+    assert_eq!(announcers(&cluster, "192.0.2.200"), NONE);
+    for (name, node) in [("a", "n3"), ("b", "n1")] {
+        cluster.make_with(objects::pod(name, "web", 10), json!({"nodeName": node}));
+        cluster.settle();
+        assert_eq!(announcers(&cluster, "192.0.2.200"), ["n3"]);
+    }
+    cluster.set_ready("a", false);
+    cluster.settle();
+    assert_eq!(announcers(&cluster, "192.0.2.200"), ["n1"]);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn all_nodes_with_a_session_tell_routers_and_the_api_has_its_own_address() {
+    let mut cluster = cluster();
+    let spec = json!({"address": "192.0.2.1", "peerASN": 64512, "localASN": 64513});
+    let router = cluster.make_with(own("BGPPeer", "router", spec), json!({}));
+    let routed = json!({"announce": "BGP", "onRequest": true, "apiAddress": "203.0.113.1"});
+    cluster.make_with(pool("routed", "203.0.113.0/24"), routed);
+    for (node, failure) in [("n1", None), ("n2", Some("the router is silent")), ("n3", None)] {
+        offer(&mut cluster, node, Some(json!({"sessions": {"router": failure}})));
+    }
+    let web = balanced(&mut cluster, "web", json!({WANTED_POOL: "routed"}), json!({}));
+    assert_eq!(has(&cluster, &web), "203.0.113.2");
+    for address in ["203.0.113.1", "203.0.113.2"] {
+        assert_eq!(announcers(&cluster, address), ["n1", "n3"]);
+    }
+    assert_eq!(cluster.status(&router)["sessions"][1]["message"], "the router is silent");
+    assert_at_rest(&cluster);
+}
+
+/// What a cloud's service controller does, call by call.
+#[test]
+fn a_service_that_a_cloud_serves_is_left_to_it() {
+    let mut cluster = crate::cluster(1);
+    let web = plain(&mut cluster, "web");
+    assert_eq!(cluster.status(&web), json!({"loadBalancer": {}}));
+    let finalizers = json!(["service.kubernetes.io/load-balancer-cleanup"]);
+    cluster.patch(&web, Some("status"), json!({"metadata": {"finalizers": finalizers}}));
+    let status = json!({"loadBalancer": {"ingress": [{"hostname": "lb.example.com"}]}});
+    cluster.patch(&web, Some("status"), json!({"status": status}));
+    cluster.put(pool("lan", "192.0.2.200"));
+    cluster.delete(&web, Propagation::Background);
+    cluster.settle();
+    assert_eq!(cluster.status(&web), status);
+    assert_eq!(cluster.names(&resources::ANNOUNCEMENTS), NONE);
+    cluster.patch(&web, Some("status"), json!({"metadata": {"finalizers": null}}));
+    assert_eq!(cluster.api.get(&web), None);
+}

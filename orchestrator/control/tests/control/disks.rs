@@ -1,0 +1,255 @@
+use podium_types::kind::resources::{
+    ALLOTMENTS, CSI_STORAGE_CAPACITIES, MACHINES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
+};
+use podium_types::storage::SELECTED_NODE;
+use podium_types::{ObjectKey, Propagation, object};
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::objects::{self, node_key};
+use crate::{assert_at_rest, cluster};
+
+const GIB: u64 = 1 << 30;
+
+/// n1 has room for 4 GiB and n2 for 8. The class `local` waits for pods, `now` and `kept` do not.
+pub(super) fn with_disks() -> Cluster {
+    let mut cluster = cluster(2);
+    if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
+        cluster.put(objects::namespace("kube-system"));
+    }
+    for (node, bytes) in [("n1", 4 * GIB), ("n2", 8 * GIB)] {
+        cluster.put(json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": node}, "spec": {}}));
+        let room = json!({"status": {"room": [{"bytes": bytes}]}});
+        cluster.patch(&ObjectKey::new(MACHINES, "", node), Some("status"), room);
+    }
+    let spec = json!({"attachRequired": false, "storageCapacity": true});
+    cluster.put(storage("CSIDriver", "local.podium.dev", json!({"spec": spec})));
+    for (name, mode, policy) in [
+        ("local", "WaitForFirstConsumer", "Delete"),
+        ("now", "Immediate", "Delete"),
+        ("kept", "Immediate", "Retain"),
+    ] {
+        let class = json!({"provisioner": "local.podium.dev", "volumeBindingMode": mode, "reclaimPolicy": policy, "allowVolumeExpansion": true});
+        cluster.put(storage("StorageClass", name, class));
+    }
+    cluster.settle();
+    cluster
+}
+
+fn storage(kind: &str, name: &str, mut object: Value) -> Value {
+    object["apiVersion"] = json!("storage.k8s.io/v1");
+    object["kind"] = json!(kind);
+    object["metadata"] = json!({"name": name});
+    object
+}
+
+/// Of 1 GiB and one node, unless `spec` says otherwise.
+pub(super) fn claim(cluster: &mut Cluster, name: &str, class: &str, spec: &Value) -> ObjectKey {
+    let mut claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "default"},
+        "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+    });
+    for (field, value) in spec.as_object().expect("fields") {
+        claim["spec"][field] = value.clone();
+    }
+    cluster.put(claim);
+    cluster.settle();
+    ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", name)
+}
+
+/// The nodes do all that they are told, until they are told nothing more.
+pub(super) fn obey(cluster: &mut Cluster) {
+    loop {
+        cluster.settle();
+        let answer = |(key, it): (ObjectKey, Value)| {
+            let bytes = it["spec"]["bytes"].as_u64().filter(|bytes| *bytes > 0).unwrap_or(GIB);
+            let phase = if it["spec"]["erase"] == true { "Erased" } else { "Ready" };
+            let is_said = it["status"]["phase"] == phase && it["status"]["bytes"] == bytes;
+            (!is_said).then(|| (key, json!({"phase": phase, "bytes": bytes, "message": null})))
+        };
+        let Some((key, status)) = cluster.api.list(&ALLOTMENTS).into_iter().find_map(answer) else {
+            return;
+        };
+        cluster.patch(&key, Some("status"), json!({"status": status}));
+    }
+}
+
+fn only_allotment(cluster: &Cluster) -> (ObjectKey, Value) {
+    let [only] = cluster.api.list(&ALLOTMENTS).try_into().expect("one Allotment");
+    only
+}
+
+fn say(cluster: &mut Cluster, status: &Value) {
+    let (key, _) = only_allotment(cluster);
+    cluster.patch(&key, Some("status"), json!({"status": status}));
+    cluster.settle();
+}
+
+fn conditions(cluster: &Cluster, claim: &ObjectKey) -> Vec<Value> {
+    object::list_at(&cluster.status(claim), &["conditions"])
+        .iter()
+        .map(|it| it["type"].clone())
+        .collect()
+}
+
+fn pod_with(cluster: &mut Cluster, claim: &str) {
+    let mut pod = objects::pod("user", "user", 10);
+    pod["spec"]["volumes"] =
+        json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]);
+    cluster.put(pod);
+    cluster.settle();
+}
+
+#[test]
+fn a_pod_goes_where_its_claim_has_room_and_the_bytes_go_before_the_volume() {
+    let mut cluster = with_disks();
+    assert_eq!(cluster.names(&CSI_STORAGE_CAPACITIES).len(), 6);
+    let key = claim(
+        &mut cluster,
+        "data",
+        "local",
+        &json!({"resources": {"requests": {"storage": "6Gi"}}}),
+    );
+    assert!(cluster.names(&ALLOTMENTS).is_empty(), "it waits for a pod");
+    pod_with(&mut cluster, "data");
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty(), "the node has not answered");
+    obey(&mut cluster);
+    assert_eq!(cluster.status(&key)["capacity"]["storage"], "6Gi");
+    assert_eq!(cluster.pod("user")["spec"]["nodeName"], "n2");
+
+    cluster.delete_pod("user");
+    cluster.delete(&key, Propagation::Background);
+    cluster.settle();
+    assert_eq!(only_allotment(&cluster).1["spec"]["erase"], true);
+    assert_eq!(cluster.names(&PERSISTENT_VOLUMES).len(), 1);
+    obey(&mut cluster);
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty() && cluster.names(&ALLOTMENTS).is_empty());
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_node_without_room_gives_the_claim_back() {
+    let mut cluster = with_disks();
+    let key = claim(&mut cluster, "data", "local", &json!({}));
+    pod_with(&mut cluster, "data");
+    let first = only_allotment(&cluster).1["spec"]["nodeName"].clone();
+    say(&mut cluster, &json!({"phase": "Refused", "message": "no room"}));
+    assert_ne!(
+        cluster.api.get(&key).expect("the claim")["metadata"]["annotations"][SELECTED_NODE],
+        first
+    );
+    assert_eq!(cluster.told("ProvisioningFailed").len(), 1);
+    cluster.settle_for(std::time::Duration::from_secs(5));
+    obey(&mut cluster);
+    assert_eq!(cluster.status(&key)["phase"], "Bound");
+    assert_ne!(only_allotment(&cluster).1["spec"]["nodeName"], first);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn bytes_are_erased_only_when_nobody_holds_them_and_somebody_says_so() {
+    let mut cluster = with_disks();
+    let key = claim(&mut cluster, "data", "kept", &json!({}));
+    obey(&mut cluster);
+    let (allotment, _) = only_allotment(&cluster);
+    cluster.delete(&key, Propagation::Background);
+    cluster.delete(
+        &ObjectKey::new(PERSISTENT_VOLUMES, "", allotment.name.clone()),
+        Propagation::Background,
+    );
+    obey(&mut cluster);
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
+    assert_eq!(cluster.status(&allotment)["phase"], "Ready", "it is retained");
+    cluster.delete(&allotment, Propagation::Background);
+    obey(&mut cluster);
+    assert!(cluster.names(&ALLOTMENTS).is_empty());
+
+    claim(&mut cluster, "used", "now", &json!({}));
+    obey(&mut cluster);
+    cluster.delete(&only_allotment(&cluster).0, Propagation::Background);
+    cluster.settle();
+    say(&mut cluster, &json!({"phase": "Erased"}));
+    assert_ne!(only_allotment(&cluster).1["spec"]["erase"], true, "its volume holds it");
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_claim_that_goes_before_it_has_its_volume_leaves_nothing() {
+    let mut cluster = with_disks();
+    let key = claim(&mut cluster, "data", "kept", &json!({}));
+    only_allotment(&cluster);
+    cluster.delete(&key, Propagation::Background);
+    obey(&mut cluster);
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty() && cluster.names(&ALLOTMENTS).is_empty());
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_claim_grows_when_its_node_has_grown_it() {
+    let mut cluster = with_disks();
+    let key = claim(&mut cluster, "data", "now", &json!({}));
+    obey(&mut cluster);
+    cluster.respec(&key, json!({"resources": {"requests": {"storage": "2Gi"}}}));
+    cluster.settle();
+    assert_eq!(conditions(&cluster, &key), ["Resizing"]);
+    say(&mut cluster, &json!({"message": "no room"}));
+    assert_eq!(conditions(&cluster, &key), ["ControllerResizeError"]);
+    assert_eq!(cluster.status(&key)["capacity"]["storage"], "1Gi");
+    obey(&mut cluster);
+    assert_eq!(cluster.status(&key)["capacity"]["storage"], "2Gi");
+    assert!(conditions(&cluster, &key).is_empty());
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_claim_whose_machine_is_reset_or_gone_says_so_and_gets_no_other_volume() {
+    let mut cluster = with_disks();
+    let key = claim(&mut cluster, "data", "now", &json!({}));
+    obey(&mut cluster);
+    say(&mut cluster, &json!({"phase": "Lost"}));
+    assert_eq!(conditions(&cluster, &key), ["VolumeLost"]);
+    say(&mut cluster, &json!({"phase": "Ready"}));
+    assert!(conditions(&cluster, &key).is_empty());
+    cluster.delete(&node_key("n2"), Propagation::Background);
+    cluster.delete(&ObjectKey::new(MACHINES, "", "n2"), Propagation::Background);
+    cluster.settle();
+    assert_eq!(conditions(&cluster, &key), ["VolumeLost"]);
+    assert_eq!(only_allotment(&cluster).1["spec"]["nodeName"], "n2");
+    assert_eq!(cluster.names(&CSI_STORAGE_CAPACITIES).len(), 3);
+
+    cluster.delete(&key, Propagation::Background);
+    cluster.settle();
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty() && cluster.names(&ALLOTMENTS).is_empty());
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn what_the_driver_cannot_do_is_refused_by_its_field() {
+    let mut cluster = with_disks();
+    claim(&mut cluster, "shared", "now", &json!({"accessModes": ["ReadWriteMany"]}));
+    assert!(cluster.names(&ALLOTMENTS).is_empty());
+    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("spec.accessModes"));
+}
+
+#[test]
+fn a_folder_of_a_server_is_made_and_removed_by_whoever_is_there() {
+    let mut cluster = with_disks();
+    let parameters = json!({"server": "files.example.org", "share": "/export"});
+    let class = json!({"provisioner": "nfs.podium.dev", "parameters": parameters, "mountOptions": ["vers=4.1"]});
+    cluster.put(storage("StorageClass", "nfs", class));
+    let key = claim(&mut cluster, "shared", "nfs", &json!({"accessModes": ["ReadWriteMany"]}));
+    obey(&mut cluster);
+    let (name, volume) = cluster.api.list(&PERSISTENT_VOLUMES).remove(0);
+    assert_eq!(volume["spec"]["csi"]["volumeAttributes"]["subDir"], name.name);
+    assert!(
+        volume["spec"]["nodeAffinity"].is_null()
+            && volume["spec"]["mountOptions"] == json!(["vers=4.1"])
+    );
+    cluster.delete(&node_key("n1"), Propagation::Background);
+    cluster.delete(&key, Propagation::Background);
+    cluster.settle();
+    let spec = &only_allotment(&cluster).1["spec"];
+    assert_eq!((&spec["nodeName"], &spec["erase"]), (&json!("n2"), &json!(true)));
+    obey(&mut cluster);
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
+}

@@ -1,0 +1,291 @@
+//! Where pods with claims run, and which nodes may open their volumes.
+
+use std::time::Duration;
+
+use podium_types::kind::resources::VOLUME_ATTACHMENTS;
+use podium_types::storage::{NO_PROVISIONER, OUT_OF_SERVICE, SELECTED_NODE};
+use podium_types::{ObjectKey, Propagation};
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::objects::{self, node_key};
+use crate::support::storage::{
+    DRIVER, claim, claim_key, late_class, of_storage, only_on, user, volume,
+};
+use crate::{assert_at_rest, cluster};
+
+/// Three nodes, and the claim `data` with the volume `v`, both in this mode.
+fn bound(mode: &str, driver: Value) -> Cluster {
+    let mut cluster = cluster(3);
+    cluster.put(of_storage("CSIDriver", DRIVER, json!({"spec": driver})));
+    cluster.make_with(volume("v", "", "1Gi"), json!({"accessModes": [mode]}));
+    cluster.make_with(claim("data", "", "1Gi"), json!({"accessModes": [mode]}));
+    cluster.settle();
+    cluster
+}
+
+fn put_on(cluster: &mut Cluster, pod: &str, node: &str) {
+    cluster.make_with(user(pod, "data"), json!({"nodeName": node}));
+    cluster.settle();
+}
+
+/// A claim of the class `late`, and a pod of the same name that has it.
+fn ask(cluster: &mut Cluster, name: &str, size: &str) {
+    cluster.put(claim(name, "late", size));
+    cluster.put(user(name, name));
+}
+
+/// The only attachment, and its node.
+fn attachment(cluster: &Cluster) -> (ObjectKey, Value) {
+    let mut all = cluster.api.list(&VOLUME_ATTACHMENTS);
+    assert_eq!(all.len(), 1, "{all:?}");
+    all.pop().map(|(key, mut it)| (key, it["spec"]["nodeName"].take())).expect("one")
+}
+
+#[test]
+fn a_volume_goes_to_the_next_node_when_the_last_has_closed_it_and_it_is_detached() {
+    let mut cluster = bound("ReadWriteOnce", json!({}));
+    put_on(&mut cluster, "old", "n1");
+    let (first, _) = attachment(&cluster);
+    cluster.patch(&first, None, json!({"metadata": {"finalizers": ["disk.example/attached"]}}));
+    cluster.patch(
+        &first,
+        Some("status"),
+        json!({"status": {"attachError": {"message": "no cable"}}}),
+    );
+    cluster.settle();
+    assert_eq!(
+        cluster.told("FailedAttachVolume"),
+        ["AttachVolume.Attach failed for volume \"v\" : no cable"]
+    );
+    assert!(cluster.listing("v").is_empty());
+    cluster.patch(&first, Some("status"), json!({"status": {"attached": true}}));
+    cluster.open("n1", &["v"]);
+    put_on(&mut cluster, "new", "n2");
+    cluster.delete_pod("old");
+    cluster.settle();
+    assert_eq!(
+        (cluster.listing("v"), attachment(&cluster).1),
+        (vec!["n1".to_owned()], json!("n1"))
+    );
+    cluster.open("n1", &[]);
+    assert_eq!((cluster.listing("v").len(), attachment(&cluster).1), (0, json!("n1")));
+    cluster.patch(&first, None, json!({"metadata": {"finalizers": null}}));
+    cluster.settle();
+    assert_eq!(attachment(&cluster).1, "n2");
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn only_a_volume_that_may_be_is_open_on_two_nodes_also_without_attachments() {
+    for (mode, most) in [("ReadWriteOnce", 1), ("ReadWriteMany", 3), ("ReadOnlyMany", 3)] {
+        let mut cluster = bound(mode, json!({"attachRequired": false}));
+        for node in ["n1", "n2", "n3"] {
+            cluster.make_with(user(node, "data"), json!({"nodeName": node}));
+        }
+        cluster.scramble(|cluster| assert!(cluster.listing("v").len() <= most));
+        assert_eq!(
+            (cluster.listing("v").len(), cluster.told("FailedAttachVolume").len()),
+            (most, 3 - most)
+        );
+        assert!(cluster.names(&VOLUME_ATTACHMENTS).is_empty());
+        assert_at_rest(&cluster);
+    }
+}
+
+#[test]
+fn a_dead_node_keeps_its_volume_until_somebody_says_that_it_is_off() {
+    let taint = json!({"spec": {"taints": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}});
+    for is_deleted in [false, true] {
+        let mut cluster = bound("ReadWriteOnce", json!({"attachRequired": false}));
+        let mut web = objects::deployment("web", 1, "image:1");
+        web["spec"]["template"]["spec"]["volumes"] = user("web", "data")["spec"]["volumes"].take();
+        cluster.put(web);
+        cluster.settle();
+        cluster.open("n1", &["v"]);
+        cluster.lead("n3");
+        cluster.silence("n1", true);
+        cluster.settle_for(Duration::from_secs(600));
+        assert_eq!([cluster.listing("v"), cluster.hosts()], [["n1"], [""]]);
+        match is_deleted {
+            true => cluster.delete(&node_key("n1"), Propagation::Background),
+            false => cluster.patch(&node_key("n1"), None, taint.clone()),
+        }
+        cluster.settle_for(Duration::from_secs(5));
+        assert_eq!([cluster.listing("v"), cluster.hosts()], [["n2"], ["n2"]]);
+        assert_eq!(cluster.names(&podium_types::kind::resources::PODS).len(), 1);
+    }
+}
+
+#[test]
+fn pods_of_one_claim_share_a_node_or_the_claim_as_its_mode_allows() {
+    for (mode, hosts) in [
+        ("ReadWriteOnce", ["n1", "n1"]),
+        ("ReadWriteMany", ["n1", "n2"]),
+        ("ReadWriteOncePod", ["", "n1"]),
+    ] {
+        let mut cluster = bound(mode, json!({"attachRequired": false}));
+        ["a", "b"].into_iter().for_each(|name| cluster.put(user(name, "data")));
+        cluster.settle();
+        assert_eq!(cluster.hosts(), hosts, "{mode}");
+        cluster.delete_pod("a");
+        cluster.settle();
+        assert_ne!(cluster.hosts(), [""], "{mode}");
+        assert_at_rest(&cluster);
+    }
+}
+
+#[test]
+fn a_pod_is_bound_where_its_volume_was_made_and_its_room_is_kept_meanwhile() {
+    let mut cluster = cluster(1);
+    cluster.put(late_class("late"));
+    cluster.put(claim("db", "late", "1Gi"));
+    cluster.settle();
+    assert_eq!((cluster.selected("db"), cluster.told("WaitForFirstConsumer").len()), (None, 1));
+    cluster.put(user("db", "db"));
+    cluster.settle();
+    cluster.put(objects::pod("greedy", "greedy", 2000));
+    cluster.settle();
+    assert_eq!(
+        (cluster.selected("db").as_deref(), cluster.hosts()),
+        (Some("n1"), vec![String::new(); 2])
+    );
+    assert_at_rest(&cluster);
+    cluster.provision("db");
+    assert_eq!(cluster.pod("db")["spec"]["nodeName"], "n1");
+    cluster.put(objects::node("n2", 4000, 20));
+    cluster.respec(&node_key("n1"), json!({"unschedulable": true}));
+    cluster.delete_pod("db");
+    cluster.settle();
+    cluster.put(user("db", "db"));
+    cluster.settle();
+    assert!(cluster.verdict("db").contains("1 node(s) had volume node affinity conflict"));
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn nodes_that_a_provisioner_gives_back_are_tried_in_turn_and_not_at_once() {
+    let mut cluster = cluster(4);
+    let mut class = late_class("late");
+    class["allowedTopologies"] = json!([{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["n1", "n3", "n4"]}]}]);
+    cluster.put(class);
+    ask(&mut cluster, "db", "1Gi");
+    cluster.settle();
+    for node in ["n1", "n3", "n4", "n1"] {
+        assert_eq!(cluster.selected("db").as_deref(), Some(node));
+        cluster.patch(
+            &claim_key("db"),
+            None,
+            json!({"metadata": {"annotations": {SELECTED_NODE: null}}}),
+        );
+        cluster.settle_for(Duration::from_secs(1));
+        assert_eq!(cluster.selected("db"), None);
+        cluster.settle_for(Duration::from_secs(2));
+    }
+}
+
+#[test]
+fn a_node_that_is_deleted_is_selected_no_more_and_a_pod_with_a_node_selects_its_own() {
+    let mut cluster = cluster(3);
+    cluster.put(late_class("late"));
+    cluster.put(claim("data", "late", "1Gi"));
+    ask(&mut cluster, "db", "1Gi");
+    put_on(&mut cluster, "pinned", "n3");
+    cluster.delete(&node_key("n1"), Propagation::Background);
+    cluster.settle_for(Duration::from_secs(5));
+    assert_eq!(
+        [cluster.selected("db"), cluster.selected("data")],
+        ["n2", "n3"].map(|it| Some(it.to_owned()))
+    );
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn free_volumes_of_nodes_are_chosen_together_with_the_node() {
+    let mut cluster = cluster(3);
+    let mut class = late_class("late");
+    class["provisioner"] = json!(NO_PROVISIONER);
+    cluster.put(class);
+    for (name, node) in [("a", "n2"), ("b", "n3"), ("c", "n3")] {
+        cluster.make_with(volume(name, "late", "1Gi"), json!({"nodeAffinity": only_on(node)}));
+    }
+    ["first", "second"].into_iter().for_each(|name| cluster.put(claim(name, "late", "1Gi")));
+    let mut both = user("both", "first");
+    let volumes = both["spec"]["volumes"].as_array_mut().expect("volumes");
+    volumes.push(json!({"name": "more", "persistentVolumeClaim": {"claimName": "second"}}));
+    cluster.put(both);
+    ["one", "two"].into_iter().for_each(|name| ask(&mut cluster, name, "1Gi"));
+    cluster.settle();
+    assert_eq!(cluster.of_active("/spec/nodeName"), ["n3", "n2", ""]);
+    assert_eq!(
+        cluster.verdict("two"),
+        "0/3 nodes are available: 3 node(s) didn't find available persistent volumes to bind."
+    );
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn room_that_is_promised_to_one_claim_is_not_counted_for_the_next() {
+    let mut cluster = cluster(3);
+    cluster.put(late_class("late"));
+    cluster.put(of_storage("CSIDriver", DRIVER, json!({"spec": {"storageCapacity": true}})));
+    let room = |node: &str, free: &str| {
+        let fields = json!({"storageClassName": "late", "capacity": free, "nodeTopology": {"matchLabels": {"kubernetes.io/hostname": node}}});
+        objects::within("default", of_storage("CSIStorageCapacity", node, fields))
+    };
+    cluster.put(room("n2", "5Gi"));
+    cluster.put(room("n3", "1Gi"));
+    ["a", "b", "c"].into_iter().for_each(|name| ask(&mut cluster, name, "2Gi"));
+    cluster.settle();
+    assert_eq!(
+        ["a", "b", "c"].map(|it| cluster.selected(it).unwrap_or_default()),
+        ["n2", "n2", ""]
+    );
+    assert!(cluster.verdict("c").contains("3 node(s) did not have enough free storage"));
+    cluster.put(room("n3", "2Gi"));
+    cluster.settle();
+    assert_eq!(cluster.selected("c").as_deref(), Some("n3"));
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_node_gets_no_more_volumes_than_its_driver_allows_and_none_without_the_driver() {
+    let mut cluster = cluster(2);
+    cluster.put(of_storage(
+        "CSIDriver",
+        DRIVER,
+        json!({"spec": {"preventPodSchedulingIfMissing": true}}),
+    ));
+    let drivers = json!([{"name": DRIVER, "nodeID": "2", "allocatable": {"count": 2}}]);
+    cluster.put(of_storage("CSINode", "n2", json!({"spec": {"drivers": drivers}})));
+    for name in ["a", "b", "c"] {
+        cluster.put(volume(name, "late", "1Gi"));
+        cluster.put(claim(name, "late", "1Gi"));
+    }
+    cluster.settle();
+    ["a", "b", "c"].into_iter().for_each(|name| cluster.put(user(name, name)));
+    cluster.settle();
+    assert_eq!(cluster.of_active("/spec/nodeName"), ["n2", "n2", ""]);
+    let said = "0/2 nodes are available: 1 node(s) didn't have the CSI driver of a volume, 1 node(s) exceed max volume count.";
+    assert_eq!(cluster.verdict("c"), said);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn room_is_made_for_an_important_pod_only_where_its_volume_is() {
+    let mut cluster = cluster(2);
+    cluster.put(json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 9}));
+    cluster.make_with(volume("v", "", "1Gi"), json!({"nodeAffinity": only_on("n2")}));
+    cluster.put(claim("data", "", "1Gi"));
+    for node in ["n1", "n2"] {
+        cluster.make_with(
+            objects::pod(&format!("on-{node}"), "filler", 2000),
+            json!({"nodeName": node}),
+        );
+    }
+    cluster.settle();
+    cluster.make_with(user("db", "data"), json!({"priorityClassName": "high"}));
+    cluster.settle();
+    assert_eq!([cluster.active(), cluster.hosts()], [["db", "on-n1"], ["n1", "n2"]]);
+    assert_at_rest(&cluster);
+}

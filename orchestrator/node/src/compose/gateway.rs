@@ -1,0 +1,30 @@
+//! Ingresses and Gateways, and on a voter the kinds that come with the image.
+
+use std::sync::Arc;
+
+use super::Parts;
+use crate::gateway::Gateway;
+use crate::gateway::leader::Leader;
+use crate::gateway::process::Process;
+use crate::shipped;
+use crate::withdrawal::Progress;
+
+impl Parts {
+    /// Before the service table is first programmed: from now on a pod that ends waits for the gateway too.
+    pub(super) fn start_gateway(&self, progress: &Arc<Progress>) {
+        progress.routed(0);
+        let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());
+        if let Some(pipeline) = &pipeline {
+            tokio::spawn(shipped::run(pipeline.clone()));
+        }
+        let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
+        let gateway = Gateway {
+            store: Arc::clone(&self.state),
+            progress: Arc::clone(progress),
+            leader: pipeline.map(|pipeline| Leader::start(pipeline, Arc::clone(&client))),
+            process: Process::new(self.name.clone(), client, Arc::clone(&clock)),
+            clock,
+        };
+        tokio::spawn(gateway.run());
+    }
+}

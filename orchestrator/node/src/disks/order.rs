@@ -1,0 +1,84 @@
+//! What an Allotment asks of its node, and what the node answers: pure.
+
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentStatus};
+
+/// The one thing to do next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Task {
+    Make,
+    Grow,
+    Erase,
+    /// It was made and is not there. Another is never made in its place: it would be empty.
+    Miss,
+    /// It was missed, and its disk is back.
+    Find,
+}
+
+const LOST: &str = "its file is on no disk of the machine: that was reset, or a disk is missing";
+
+/// `there`: whether the node has it now.
+pub(super) fn task(allotment: &Allotment, there: bool) -> Option<Task> {
+    let Allotment { spec, status, .. } = allotment;
+    match status.phase {
+        Some(AllotmentPhase::Erased) => None,
+        _ if spec.erase => Some(Task::Erase),
+        None | Some(AllotmentPhase::Refused) => Some(Task::Make),
+        Some(AllotmentPhase::Lost) => there.then_some(Task::Find),
+        Some(AllotmentPhase::Ready) if !there => Some(Task::Miss),
+        Some(AllotmentPhase::Ready) => (spec.bytes > status.bytes).then_some(Task::Grow),
+    }
+}
+
+/// The status after a task that has given this size, or has failed so.
+pub(super) fn answer(
+    before: &AllotmentStatus,
+    task: Task,
+    done: Result<u64, String>,
+) -> AllotmentStatus {
+    let (phase, bytes, message) = match (task, done) {
+        (Task::Make | Task::Grow, Ok(bytes)) => (Some(AllotmentPhase::Ready), bytes, String::new()),
+        (Task::Erase, Ok(_)) => (Some(AllotmentPhase::Erased), 0, String::new()),
+        (Task::Miss, _) => (Some(AllotmentPhase::Lost), before.bytes, LOST.to_owned()),
+        (Task::Find, _) => (Some(AllotmentPhase::Ready), before.bytes, String::new()),
+        (Task::Make, Err(why)) => (Some(AllotmentPhase::Refused), 0, why),
+        (Task::Grow | Task::Erase, Err(why)) => (before.phase, before.bytes, why),
+    };
+    // How much room is left differs at each attempt, and is not worth a write.
+    let words = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
+    let is_news = words(&message) != words(&before.message);
+    AllotmentStatus {
+        phase,
+        bytes,
+        message: if is_news { message } else { before.message.clone() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(allotment: &mut Allotment, there: bool, done: Result<u64, &str>) -> Option<Task> {
+        let task = task(allotment, there)?;
+        allotment.status = answer(&allotment.status, task, done.map_err(str::to_owned));
+        Some(task)
+    }
+
+    #[test]
+    fn what_was_made_is_never_made_again_and_goes_by_an_order_alone() {
+        let mut allotment = Allotment::default();
+        assert_eq!(after(&mut allotment, false, Err("no room")), Some(Task::Make));
+        assert_eq!(after(&mut allotment, false, Ok(16)), Some(Task::Make));
+        assert_eq!(after(&mut allotment, true, Ok(0)), None);
+        allotment.spec.bytes = 32;
+        assert_eq!(after(&mut allotment, false, Ok(0)), Some(Task::Miss));
+        assert_eq!(after(&mut allotment, false, Ok(0)), None);
+        assert_eq!(after(&mut allotment, true, Ok(0)), Some(Task::Find));
+        assert_eq!(after(&mut allotment, true, Err("3 left")), Some(Task::Grow));
+        assert_eq!(after(&mut allotment, true, Err("2 left")), Some(Task::Grow));
+        assert_eq!((allotment.status.bytes, allotment.status.message.as_str()), (16, "3 left"));
+        allotment.spec.erase = true;
+        assert_eq!(after(&mut allotment, true, Err("in use")), Some(Task::Erase));
+        assert_eq!(after(&mut allotment, true, Ok(0)), Some(Task::Erase));
+        assert_eq!(after(&mut allotment, false, Ok(0)), None);
+    }
+}

@@ -1,0 +1,39 @@
+//! What a machine says of its room for volumes: pure.
+//!
+//! Logs and images change it all the time, and every node hears each change of a Machine. So a little less is said than there is, and
+//! that stands until it is too much or far too little.
+
+use podium_types::kinds::podium::allotment::Room;
+
+const MIB: u64 = 1 << 20;
+
+/// What to say now, of disks by their names.
+pub(super) fn to_say(said: &[Room], measured: Vec<(String, u64)>) -> Vec<Room> {
+    let of_disk = |(disk, left): (String, u64)| {
+        let slack = (left / 32).max(8 * MIB);
+        let before = said.iter().find(|room| room.disk == disk).map(|room| room.bytes);
+        let stands = before.filter(|bytes| (left.saturating_sub(3 * slack)..=left).contains(bytes));
+        Room { disk, bytes: stands.unwrap_or(left.saturating_sub(slack) / MIB * MIB) }
+    };
+    let mut all: Vec<Room> = measured.into_iter().map(of_disk).collect();
+    all.sort_by(|one, other| one.disk.cmp(&other.disk));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn never_more_is_said_than_there_is_and_seldom_something_new() {
+        let (mut said, mut changes) = (Vec::new(), 0);
+        for mib in (0..10_000).rev().chain(0..10_000) {
+            let next = to_say(&said, vec![(String::new(), mib * MIB)]);
+            assert!((mib * 9 / 10).saturating_sub(24) * MIB <= next[0].bytes);
+            assert!(next[0].bytes <= mib * MIB);
+            changes += usize::from(next != said);
+            said = next;
+        }
+        assert!(changes < 250, "{changes}");
+    }
+}

@@ -1,0 +1,69 @@
+//! What a node tells a cloud's controller-manager, and leaves to it; as kubelet does with `--cloud-provider=external`.
+//!
+//! The Node is made with a taint and without a `providerID` ([`podium_api::client::Enrolment::node_spec`]). The cloud writes that,
+//! its labels and the addresses, and takes the taint away.
+
+use std::net::IpAddr;
+
+use podium_types::object;
+use serde_json::{Value, json};
+
+/// Of the addresses that the cloud knows, this one is to be the node's first.
+const PROVIDED_ADDRESS: &str = "alpha.kubernetes.io/provided-node-ip";
+/// Written by a cloud that makes routes for pods.
+const ROUTES_CONDITION: &str = "NetworkUnavailable";
+
+/// Says in a Node which address the machine prefers; whether it did not.
+pub(super) fn provide(node: &mut Value, addresses: &[IpAddr]) -> bool {
+    let first = addresses.first().map(ToString::to_string);
+    let is_news = first.is_some() && object::annotation(node, PROVIDED_ADDRESS) != first.as_deref();
+    if is_news {
+        object::set_annotation(node, PROVIDED_ADDRESS, first.as_deref());
+    }
+    is_news
+}
+
+/// Keeps in the status that the node is about to write what is the cloud's.
+pub(super) fn keep(present: &Value, status: &mut Value) {
+    let addresses = object::list_at(present, &["status", "addresses"]);
+    if present["spec"]["providerID"].is_string() && !addresses.is_empty() {
+        status["addresses"] = json!(addresses);
+    }
+    let known = object::list_at(present, &["status", "conditions"]).iter();
+    let routes = known.filter(|it| it["type"] == ROUTES_CONDITION).cloned();
+    if let Some(conditions) = status["conditions"].as_array_mut() {
+        conditions.splice(..0, routes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_api::client::Enrolment;
+
+    use super::*;
+
+    #[test]
+    fn what_a_cloud_has_written_stays() {
+        let own = json!({"addresses": [{"type": "InternalIP", "address": "10.0.0.5"}], "conditions": [{"type": "Ready"}]});
+        let written = |present: &Value| {
+            let mut status = own.clone();
+            keep(present, &mut status);
+            status
+        };
+        let mut node =
+            json!({"spec": Enrolment::node_spec("n1", true), "status": {"addresses": [{}]}});
+        let addresses = [IpAddr::from([10, 0, 0, 5])];
+        assert!(provide(&mut node, &addresses) && !provide(&mut node, &addresses));
+        assert_eq!(
+            written(&node),
+            own,
+            "until the cloud has come, the addresses are the node's word"
+        );
+        node["spec"] = json!({"providerID": "aws:///eu-west-1a/i-1"});
+        node["status"] = json!({
+            "addresses": [{"type": "ExternalIP", "address": "203.0.113.5"}],
+            "conditions": [{"type": ROUTES_CONDITION, "status": "False"}, {"type": "Ready"}],
+        });
+        assert_eq!(written(&node), node["status"]);
+    }
+}

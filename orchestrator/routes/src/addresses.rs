@@ -1,0 +1,88 @@
+//! Where the gateway is reached: at the nodes' own addresses, or at those of a Service of the type LoadBalancer that leads to them.
+//!
+//! Such a Service stands in `kube-system`, has the label [`SERVES`] and no selector. Its endpoints are the nodes that are Ready.
+
+use std::net::IpAddr;
+
+use podium_types::gateway::CONTROLLER;
+use podium_types::kind::resources::{ENDPOINT_SLICES, NODES, SERVICES};
+use podium_types::object::{self, list_at};
+use podium_types::{ObjectKey, Step, namespace};
+use serde_json::{Value, json};
+
+use crate::Cluster;
+use crate::draft::{items, text};
+
+const SERVES: &str = "gateway.podium.dev/serves";
+/// As many as the status of a Gateway holds.
+const ADDRESSES_MAX: usize = 16;
+/// As many as a slice holds.
+const ENDPOINTS_MAX: usize = 1000;
+
+/// The addresses or names to be told; and the steps that make those Services lead to the nodes.
+pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> {
+    let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
+    let mut nodes = cluster.list(&NODES, None);
+    nodes.retain(|node| list_at(node, &["status", "conditions"]).iter().any(is_ready));
+    let mut services = cluster.list(&SERVICES, Some(namespace::SYSTEM));
+    services.retain(|service| {
+        let selector = service["spec"]["selector"].as_object();
+        object::label(service, SERVES) == Some("true")
+            && selector.is_none_or(serde_json::Map::is_empty)
+    });
+    let mut told = Vec::new();
+    for service in &services {
+        let families = items(&service["spec"], "ipFamilies").iter().filter_map(Value::as_str);
+        steps.extend(families.filter_map(|family| put(cluster, slice(service, family, &nodes))));
+        let points = list_at(service, &["status", "loadBalancer", "ingress"]).iter();
+        told.extend(points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())));
+    }
+    for kind in ["ExternalIP", "InternalIP"] {
+        if told.is_empty() {
+            told.extend(nodes.iter().flat_map(|node| addresses(node, kind)));
+        }
+    }
+    told.into_iter().take(ADDRESSES_MAX).map(str::to_owned).collect()
+}
+
+fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str> {
+    let all = list_at(node, &["status", "addresses"]).iter();
+    all.filter(move |it| it["type"] == kind).map(|it| text(it, "address"))
+}
+
+fn slice(service: &Value, family: &str, nodes: &[Value]) -> Value {
+    let is_of_family =
+        |it: &&str| it.parse().is_ok_and(|it: IpAddr| it.is_ipv4() == (family == "IPv4"));
+    let endpoint = |node: &Value| {
+        let address = addresses(node, "InternalIP").find(is_of_family)?;
+        Some(
+            json!({"addresses": [address], "conditions": {"ready": true}, "nodeName": object::name(node)}),
+        )
+    };
+    let port = |it: &Value| {
+        let number = it["targetPort"].as_u64().or(it["port"].as_u64());
+        json!({"name": text(it, "name"), "port": number, "protocol": it["protocol"]})
+    };
+    let name = object::name(service);
+    json!({
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+        "metadata": {
+            "name": format!("{name}-nodes-{}", family.to_lowercase()), "namespace": namespace::SYSTEM,
+            "labels": {"kubernetes.io/service-name": name, "endpointslice.kubernetes.io/managed-by": CONTROLLER.replace('/', "-")},
+            "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": name, "uid": object::uid(service), "controller": true}],
+        },
+        "addressType": family,
+        "endpoints": nodes.iter().filter_map(endpoint).take(ENDPOINTS_MAX).collect::<Vec<_>>(),
+        "ports": items(&service["spec"], "ports").iter().map(port).collect::<Vec<_>>(),
+    })
+}
+
+fn put(cluster: &dyn Cluster, mut slice: Value) -> Option<Step> {
+    let key: ObjectKey = object::key_of(ENDPOINT_SLICES, &slice);
+    let Some(present) = cluster.get(&key) else {
+        return Some(Step::Create { resource: ENDPOINT_SLICES, object: slice });
+    };
+    let differs = ["endpoints", "ports"].iter().any(|it| items(&present, it) != items(&slice, it));
+    slice["metadata"]["uid"] = object::uid(&present).into();
+    differs.then_some(Step::Patch { key, subresource: None, patch: slice })
+}

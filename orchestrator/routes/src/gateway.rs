@@ -1,0 +1,220 @@
+//! Gateways and their listeners: which can be served, with which certificates, and which routes they take.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use podium_gateway::table::Door;
+use podium_types::gateway::{GATEWAY_CLASSES, GATEWAYS, GROUP, target};
+use podium_types::{LabelSelector, ObjectKey, object};
+use serde_json::Value;
+
+use crate::Cluster;
+use crate::draft::{Draft, Flaw, items, text};
+use crate::hosts::Wish;
+use crate::sites::{self, Owner};
+
+/// The ports of Ingresses, and whether each is for TLS. No Gateway makes them otherwise.
+pub(crate) const USUAL_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
+/// What nodes listen on themselves: names; the API, other machines and those that boot; and the node ports of Services.
+const OWN_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6446, 30_000..=32_767];
+
+/// One of Podium's classes.
+#[derive(Debug)]
+pub(crate) struct Gateway {
+    pub(crate) object: Value,
+    /// Why none of it is served.
+    pub(crate) refusal: Option<Flaw>,
+    pub(crate) listeners: Vec<Listener>,
+}
+
+/// One of `spec.listeners`.
+#[derive(Debug, Default)]
+pub(crate) struct Listener {
+    pub(crate) name: String,
+    pub(crate) port: u16,
+    pub(crate) host: String,
+    /// Of routes that it takes.
+    pub(crate) kinds: Vec<&'static str>,
+    /// Whose it takes.
+    from: Value,
+    /// Why it is not accepted.
+    pub(crate) refusal: Option<Flaw>,
+    /// What of its references is wrong.
+    pub(crate) unresolved: Option<Flaw>,
+    pub(crate) is_served: bool,
+    pub(crate) attached: usize,
+}
+
+impl Gateway {
+    pub(crate) fn owner(&self) -> Owner {
+        (object::namespace(&self.object).to_owned(), object::name(&self.object).to_owned())
+    }
+}
+
+impl Listener {
+    /// Whether it takes a route of this kind and namespace, if it is of a Gateway in `own`.
+    pub(crate) fn takes(
+        &self,
+        kind: &str,
+        namespace: &str,
+        own: &str,
+        cluster: &dyn Cluster,
+    ) -> bool {
+        let is_selected = || {
+            let selector = LabelSelector::from_object(&self.from["selector"]).ok()?;
+            Some(selector.matches(&cluster.get(&ObjectKey::of_namespace(namespace))?))
+        };
+        self.kinds.contains(&kind)
+            && match text(&self.from, "from") {
+                "All" => true,
+                "Selector" => self.from["selector"].is_object() && is_selected() == Some(true),
+                _ => namespace == own,
+            }
+    }
+}
+
+/// What is wrong with a class of Podium's.
+pub(crate) fn class_refusal(class: &Value) -> Option<Flaw> {
+    let why = "spec.parametersRef of a GatewayClass is not supported";
+    class["spec"]["parametersRef"].is_object().then(|| ("InvalidParameters", why.to_owned()))
+}
+
+/// All of Podium's classes, the oldest first: it has the ports that others want in another way.
+pub(crate) fn read_all(draft: &mut Draft<'_>) -> Vec<Gateway> {
+    let mut ports = BTreeMap::from(USUAL_PORTS);
+    let mut all = draft.by_age(&GATEWAYS);
+    all.retain(|gateway| draft.charter.serves(&GATEWAYS, gateway));
+    all.into_iter().map(|object| read(draft, object, &mut ports)).collect()
+}
+
+fn read(draft: &mut Draft<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -> Gateway {
+    let refusal = refusal(&object["spec"], draft.cluster);
+    let mut gateway = Gateway { object, refusal, listeners: Vec::new() };
+    let (object, owner) = (&gateway.object, gateway.owner());
+    let said = items(&object["spec"], "listeners");
+    for spec in said {
+        let mut listener = listener(spec);
+        let door = door(draft, spec, &owner.0).map_err(|flaw| listener.unresolved = Some(flaw));
+        listener.refusal = listener.refusal.or_else(|| conflict(spec, said));
+        if listener.refusal.is_none() && gateway.refusal.is_none() {
+            let port = listener.port;
+            if *ports.entry(port).or_insert(is_secure(spec)) == is_secure(spec) {
+                draft.wishes.push(Wish::new(object, object, &listener.host));
+                listener.is_served = door.is_ok();
+            } else {
+                let other = if is_secure(spec) { "HTTP without TLS" } else { "TLS" };
+                let why = format!("the port {port} of the nodes is in use for {other}");
+                listener.refusal = Some(("PortUnavailable", why));
+            }
+        }
+        if let (true, Ok(door)) = (listener.is_served, door) {
+            let (owner, port, host) = (owner.clone(), listener.port, listener.host.clone());
+            let made = object::creation_timestamp(object);
+            draft.listeners.push(sites::Listener { owner, port, host, door, made });
+        }
+        gateway.listeners.push(listener);
+    }
+    gateway
+}
+
+fn refusal(spec: &Value, cluster: &dyn Cluster) -> Option<Flaw> {
+    let class = cluster.get(&ObjectKey::new(GATEWAY_CLASSES, "", text(spec, "gatewayClassName")));
+    let says = |it: &Value| it.as_object().is_some_and(|it| !it.is_empty());
+    let unsupported = [
+        (!items(spec, "addresses").is_empty(), "UnsupportedAddress", "addresses"),
+        (
+            says(&spec["infrastructure"]["parametersRef"]),
+            "InvalidParameters",
+            "infrastructure.parametersRef",
+        ),
+        (says(&spec["tls"]), "Invalid", "tls"),
+    ];
+    let first = unsupported.into_iter().find(|(is_said, ..)| *is_said);
+    let first = first.map(|(_, reason, field)| (reason, format!("spec.{field} is not supported")));
+    first.or_else(|| class_refusal(&class?))
+}
+
+fn is_secure(spec: &Value) -> bool {
+    spec["protocol"] != "HTTP"
+}
+
+fn listener(spec: &Value) -> Listener {
+    let port = spec["port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default();
+    let possible: Result<&[&'static str], Flaw> =
+        match (text(spec, "protocol"), spec["tls"]["mode"] == "Passthrough") {
+            ("HTTP", _) | ("HTTPS", false) => Ok(&["HTTPRoute", "GRPCRoute"]),
+            ("TLS", true) => Ok(&["TLSRoute"]),
+            ("HTTPS" | "TLS", _) => {
+                let why = "tls.mode must be Terminate for HTTPS, and Passthrough for TLS";
+                Err(("UnsupportedValue", why.to_owned()))
+            }
+            (other, _) => {
+                Err(("UnsupportedProtocol", format!("protocol {other} is not supported")))
+            }
+        };
+    let mut listener = Listener {
+        name: text(spec, "name").to_owned(),
+        port,
+        host: text(spec, "hostname").to_owned(),
+        kinds: possible.clone().unwrap_or_default().to_vec(),
+        from: spec["allowedRoutes"]["namespaces"].clone(),
+        refusal: possible.err(),
+        ..Listener::default()
+    };
+    if OWN_PORTS.iter().any(|own| own.contains(&port)) {
+        listener.refusal = Some(("PortUnavailable", format!("the port {port} is the nodes' own")));
+    }
+    let asked = items(&spec["allowedRoutes"], "kinds");
+    let is = |it: &Value, kind: &str| {
+        it["kind"] == kind && it["group"].as_str().unwrap_or(GROUP) == GROUP
+    };
+    listener.kinds.retain(|kind| asked.is_empty() || asked.iter().any(|it| is(it, kind)));
+    if let Some(odd) = asked.iter().find(|it| !listener.kinds.iter().any(|kind| is(it, kind))) {
+        let why = format!("allowedRoutes.kinds: {} is not supported here", text(odd, "kind"));
+        listener.unresolved = Some(("InvalidRouteKinds", why));
+    }
+    listener
+}
+
+/// With another listener of the same Gateway; then neither is served.
+fn conflict(spec: &Value, all: &[Value]) -> Option<Flaw> {
+    let is_of_tcp = |it: &&Value| it["protocol"] != "UDP";
+    let others = all.iter().filter(|it| it["port"] == spec["port"] && it["name"] != spec["name"]);
+    others.filter(is_of_tcp).find_map(|other| {
+        let reason = if is_secure(other) != is_secure(spec) {
+            "ProtocolConflict"
+        } else if text(other, "hostname") == text(spec, "hostname") {
+            "HostnameConflict"
+        } else {
+            return None;
+        };
+        Some((reason, format!("it cannot be told from the listener {}", text(other, "name"))))
+    })
+}
+
+fn door(draft: &mut Draft<'_>, spec: &Value, namespace: &str) -> Result<Door, Flaw> {
+    const INVALID: &str = "InvalidCertificateRef";
+    match text(spec, "protocol") {
+        "HTTPS" => {}
+        "TLS" => return Ok(Door::Pass),
+        _ => return Ok(Door::Plain),
+    }
+    let mut shown = Vec::new();
+    for reference in items(&spec["tls"], "certificateRefs") {
+        let key = target(reference, "Secret", namespace);
+        let key = key.ok_or((INVALID, "tls.certificateRefs may only name Secrets".to_owned()))?;
+        if !draft.charter.allows("Gateway", namespace, &key) {
+            return Err(not_granted(&key));
+        }
+        shown.push(draft.certificate(&key).map_err(|why| (INVALID, why))?);
+    }
+    if shown.is_empty() {
+        return Err((INVALID, "tls.certificateRefs names no certificate".to_owned()));
+    }
+    Ok(Door::Terminate(shown))
+}
+
+/// Whether what is named exists is not told.
+pub(crate) fn not_granted(key: &ObjectKey) -> Flaw {
+    ("RefNotPermitted", format!("no ReferenceGrant in {} allows {key}", key.namespace))
+}

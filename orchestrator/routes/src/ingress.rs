@@ -1,0 +1,205 @@
+//! Ingresses. Those of a namespace are like one Gateway: port 80 for all hosts, and port 443 for those that one of them has a certificate for.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use podium_gateway::path;
+use podium_gateway::table::{Action, Condition, Door, Filter, Place, Redirect, Target, Text};
+use podium_types::kind::resources::{INGRESSES, SECRETS, SERVICES};
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+
+use crate::draft::{Draft, Flaw, items, route_name, text};
+use crate::gateway::USUAL_PORTS;
+use crate::hosts::Wish;
+use crate::room;
+use crate::sites::{Entry, Listener, Owner, PathKind, Precision, Rank};
+
+/// `"true"`: requests without TLS are sent to the same URL with it.
+const HTTPS_ONLY: &str = "gateway.podium.dev/https-only";
+/// What Ingresses of other controllers say by annotations. Some of that keeps people out, so nobody is to believe that it holds.
+const OTHERS: [&str; 2] = ["nginx.ingress.kubernetes.io/", "traefik.ingress.kubernetes.io/"];
+/// How those of them begin that keep people out, or may. An Ingress with one lets nobody in.
+const GUARDS: [&str; 6] = [
+    "auth-",
+    "allowlist-source-range",
+    "denylist-source-range",
+    "whitelist-source-range",
+    "router.middlewares",
+    "router.tls.options",
+];
+
+const PLAIN: u16 = USUAL_PORTS[0].0;
+const SECURE: u16 = USUAL_PORTS[1].0;
+
+/// One of Podium's classes.
+#[derive(Debug)]
+pub(crate) struct Ingress {
+    pub(crate) object: Value,
+    /// All that it names.
+    pub(crate) hosts: BTreeSet<String>,
+    pub(crate) flaws: BTreeSet<Flaw>,
+}
+
+pub(crate) fn read_all(draft: &mut Draft<'_>) -> Vec<Ingress> {
+    let mut all = draft.by_age(&INGRESSES);
+    all.retain(|ingress| draft.charter.serves(&INGRESSES, ingress));
+    let mut namespaces = BTreeSet::new();
+    let read = |object: Value| {
+        let owner = (object::namespace(&object).to_owned(), String::new());
+        if let Err(flaw) = draft.room.take(&owner.0, points(&object["spec"])) {
+            return Ingress { object, hosts: BTreeSet::new(), flaws: BTreeSet::from([flaw]) };
+        }
+        let is_first = namespaces.insert(owner.0.clone());
+        let (hosts, flaws) = Default::default();
+        let guard = guard(&object);
+        let mut reader = Reader { draft, object: &object, owner, hosts, flaws, guard };
+        if is_first {
+            reader.listen(PLAIN, "", Door::Plain);
+        }
+        reader.certificates();
+        reader.rules();
+        let Reader { hosts, mut flaws, .. } = reader;
+        draft.wishes.extend(hosts.iter().map(|host| Wish::new(&object, &object, host)));
+        let foreign = object::annotations(&object).map(|(name, _)| name);
+        let foreign = foreign.filter(|name| OTHERS.iter().any(|it| name.starts_with(it)));
+        let foreign = foreign.filter(|name| Some(*name) != guard);
+        flaws.extend(
+            foreign.map(|it| ("UnsupportedValue", format!("the annotation {it} has no effect"))),
+        );
+        Ingress { object, hosts, flaws }
+    };
+    all.into_iter().map(read).collect()
+}
+
+/// What an Ingress takes of its namespace's [`room`]. Its rules are on two ports.
+fn points(spec: &Value) -> usize {
+    let last = usize::from(spec["defaultBackend"].is_object());
+    let of_rule = |rule: &Value| {
+        let paths = items(&rule["http"], "paths").len() + last;
+        room::HOST + 2 * paths * room::rule(text(rule, "host"))
+    };
+    let of_tls = |tls: &Value| room::HOST * items(tls, "hosts").len().max(1);
+    let (rules, tls) = (items(spec, "rules").iter(), items(spec, "tls").iter());
+    let named: usize = rules.map(of_rule).chain(tls.map(of_tls)).sum();
+    named.max(2 * last * room::rule(""))
+}
+
+/// The first of its annotations that is among the [`GUARDS`].
+fn guard(ingress: &Value) -> Option<&str> {
+    let guards = |rest: &str| GUARDS.iter().any(|it| rest.starts_with(it));
+    let mut names = object::annotations(ingress).map(|(name, _)| name);
+    names.find(|name| OTHERS.iter().any(|it| name.strip_prefix(it).is_some_and(guards)))
+}
+
+struct Reader<'a, 'b> {
+    draft: &'a mut Draft<'b>,
+    object: &'a Value,
+    owner: Owner,
+    hosts: BTreeSet<String>,
+    flaws: BTreeSet<Flaw>,
+    guard: Option<&'a str>,
+}
+
+impl Reader<'_, '_> {
+    fn listen(&mut self, port: u16, host: &str, door: Door) {
+        let (owner, made) = (self.owner.clone(), object::creation_timestamp(self.object));
+        self.draft.listeners.push(Listener { owner, port, host: host.to_owned(), door, made });
+    }
+
+    fn certificates(&mut self) {
+        for tls in items(&self.object["spec"], "tls") {
+            let mut hosts: Vec<&str> =
+                items(tls, "hosts").iter().filter_map(Value::as_str).collect();
+            hosts.extend(hosts.is_empty().then_some(""));
+            self.hosts.extend(hosts.iter().map(|host| (*host).to_owned()));
+            // Without one, that of another Ingress of the namespace is meant.
+            let Some(name) = tls["secretName"].as_str().filter(|it| !it.is_empty()) else {
+                continue;
+            };
+            match self.draft.certificate(&ObjectKey::new(SECRETS, &self.owner.0, name)) {
+                Ok(shown) => {
+                    hosts
+                        .iter()
+                        .for_each(|it| self.listen(SECURE, it, Door::Terminate(vec![shown])));
+                }
+                Err(why) => drop(self.flaws.insert(("InvalidCertificateRef", why))),
+            }
+        }
+    }
+
+    fn rules(&mut self) {
+        let (spec, mut hosts) = (&self.object["spec"], BTreeSet::new());
+        for rule in items(spec, "rules") {
+            let host = text(rule, "host");
+            hosts.insert(host);
+            for item in items(&rule["http"], "paths") {
+                let said = Some(text(item, "path")).filter(|it| !it.is_empty()).unwrap_or("/");
+                let Some(path) = path::normal(said) else {
+                    self.flaws.insert(("UnsupportedValue", format!("{said:?} is no path")));
+                    continue;
+                };
+                let prefix = path.trim_end_matches('/');
+                let (kind, condition) = match text(item, "pathType") {
+                    "Exact" => (PathKind::Exact, Condition::Path(Text::Exact(path.to_string()))),
+                    _ => (PathKind::Prefix, Condition::Prefix(prefix.to_owned())),
+                };
+                let precision =
+                    Precision { path: kind, path_bytes: prefix.len(), ..Precision::default() };
+                self.add(host, (condition, precision), &item["backend"]);
+            }
+        }
+        if spec["defaultBackend"].is_object() {
+            hosts.extend(hosts.is_empty().then_some(""));
+            let last = Precision { path: PathKind::Any, ..Precision::default() };
+            for host in &hosts {
+                self.add(host, (Condition::Prefix(String::new()), last), &spec["defaultBackend"]);
+            }
+        }
+        self.hosts.extend(hosts.into_iter().map(str::to_owned));
+    }
+
+    fn add(&mut self, host: &str, (condition, precision): (Condition, Precision), backend: &Value) {
+        let mut conditions = vec![condition];
+        // The wildcard of an Ingress stands for one label.
+        conditions
+            .extend(host.starts_with('*').then(|| Condition::Dots(host.matches('.').count())));
+        let action = self.action(backend);
+        let (route, action) = (action.route.clone(), self.draft.add_action(action));
+        let rule = self.draft.add_rule(conditions.clone(), action);
+        let mut rules = [(PLAIN, rule), (SECURE, rule)];
+        if object::annotation(self.object, HTTPS_ONLY) == Some("true") {
+            let there = Redirect {
+                status: 308,
+                is_secure: Some(true),
+                port: None,
+                place: Place::default(),
+            };
+            let filters = vec![Filter::Redirect(there)];
+            let action = self.draft.add_action(Action { route, filters, ..Action::default() });
+            rules[0].1 = self.draft.add_rule(conditions, action);
+        }
+        let made = object::creation_timestamp(self.object);
+        for (port, rule) in rules {
+            let (owner, host) = (self.owner.clone(), host.to_owned());
+            let rank = Rank { precision: Reverse(precision), made, rule };
+            self.draft.entries.push(Entry { owner, port, listener: None, host, rank });
+        }
+    }
+
+    fn action(&mut self, backend: &Value) -> Action {
+        let (service, port) = (&backend["service"], &backend["service"]["port"]);
+        let found = if let Some(guard) = self.guard {
+            Err(("UnsupportedValue", format!("nobody is let in: {guard} cannot be followed")))
+        } else if service.is_object() {
+            let key = ObjectKey::new(SERVICES, &self.owner.0, text(service, "name"));
+            let field = if text(port, "name").is_empty() { "number" } else { "name" };
+            self.draft.backend(&key, &port[field])
+        } else {
+            Err(("InvalidKind", "backend.resource is not supported".to_owned()))
+        };
+        let backend = found.map_err(|flaw| self.flaws.insert(flaw)).ok();
+        let targets = vec![Target { weight: 1, backend, filters: Vec::new() }];
+        Action { route: route_name("Ingress", self.object), targets, ..Action::default() }
+    }
+}

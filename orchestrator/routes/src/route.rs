@@ -1,0 +1,185 @@
+//! HTTPRoutes, GRPCRoutes and TLSRoutes: to which listeners they attach, and for which hosts.
+
+mod actions;
+mod matches;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use podium_gateway::table::{Action, Condition};
+use podium_types::gateway::{GROUP, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
+use podium_types::{GroupResource, object};
+use serde_json::Value;
+
+use crate::draft::{Draft, Flaw, items, shortened};
+use crate::gateway::Gateway;
+use crate::hosts::{Wish, intersection};
+use crate::room;
+use crate::sites::{Entry, Precision, Rank};
+
+/// In all routes of a namespace. Each is memory of every node.
+const EXPRESSIONS_MAX: usize = 256;
+
+/// One of any kind and class: what Podium has said of it may have to be taken back.
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) resource: GroupResource,
+    pub(crate) object: Value,
+    /// Those that are Podium's.
+    pub(crate) parents: Vec<Parent>,
+    /// The first of its references that is wrong.
+    pub(crate) unresolved: Option<Flaw>,
+}
+
+/// One of `spec.parentRefs`.
+#[derive(Debug)]
+pub(crate) struct Parent {
+    pub(crate) reference: Value,
+    /// Which Gateway, by its place.
+    pub(crate) gateway: usize,
+    /// Its listeners by their places, each with a host that the route has there.
+    pub(crate) attached: Result<Vec<(usize, String)>, Flaw>,
+}
+
+/// One of `spec.rules`: what is done, and to which requests.
+type Rule = (Action, Vec<(Vec<Condition>, Precision)>);
+
+pub(crate) fn read_all(draft: &mut Draft<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
+    let mut all = Vec::new();
+    for (kind, resource) in
+        [("HTTPRoute", HTTP_ROUTES), ("GRPCRoute", GRPC_ROUTES), ("TLSRoute", TLS_ROUTES)]
+    {
+        for object in draft.by_age(&resource) {
+            let references = items(&object["spec"], "parentRefs").iter();
+            let parents = references.filter_map(|it| parent(draft, gateways, kind, &object, it));
+            let (parents, resource) = (parents.collect(), resource.clone());
+            let mut route = Route { resource, object, parents, unresolved: None };
+            if !route.parents.is_empty() {
+                route.read(draft, gateways, kind);
+            }
+            all.push(route);
+        }
+    }
+    all
+}
+
+fn parent(
+    draft: &Draft<'_>,
+    gateways: &[Gateway],
+    kind: &str,
+    route: &Value,
+    reference: &Value,
+) -> Option<Parent> {
+    let said = |field: &str, otherwise| reference[field].as_str().unwrap_or(otherwise);
+    let (namespace, own) = (said("namespace", object::namespace(route)), object::namespace(route));
+    let is_named =
+        |it: &Value| object::namespace(it) == namespace && reference["name"] == object::name(it);
+    let is_gateway = said("group", GROUP) == GROUP && said("kind", "Gateway") == "Gateway";
+    let place = gateways.iter().position(|gateway| is_gateway && is_named(&gateway.object))?;
+    let mut listeners: Vec<_> = gateways[place].listeners.iter().enumerate().collect();
+    listeners.retain(|(_, it)| {
+        reference["sectionName"].as_str().is_none_or(|name| name == it.name)
+            && reference["port"].as_u64().is_none_or(|port| port == u64::from(it.port))
+    });
+    let is_there = !listeners.is_empty();
+    listeners.retain(|(_, listener)| listener.takes(kind, own, namespace, draft.cluster));
+    let hosts = items(&route["spec"], "hostnames").iter().filter_map(Value::as_str);
+    let mut hosts: Vec<&str> = hosts.collect();
+    hosts.extend(hosts.is_empty().then_some(""));
+    let mut attached = Vec::new();
+    for (at, listener) in &listeners {
+        let common = hosts.iter().filter_map(|host| intersection(&listener.host, host));
+        attached.extend(common.map(|host| (*at, host.to_owned())));
+    }
+    let attached = match (is_there, listeners.is_empty(), attached.is_empty()) {
+        (false, ..) => Err(("NoMatchingParent", "the Gateway has no such listener")),
+        (_, true, _) => {
+            Err(("NotAllowedByListeners", "no listener takes this kind from this namespace"))
+        }
+        (.., true) => Err(("NoMatchingListenerHostname", "no listener is for one of its hosts")),
+        _ => Ok(attached),
+    };
+    let attached = attached.map_err(|(reason, why)| (reason, why.to_owned()));
+    Some(Parent { reference: reference.clone(), gateway: place, attached })
+}
+
+impl Route {
+    fn read(&mut self, draft: &mut Draft<'_>, gateways: &mut [Gateway], kind: &'static str) {
+        let taken = draft.room.take(object::namespace(&self.object), self.points());
+        let rules = match taken.and_then(|()| self.rules(draft, kind)) {
+            Ok(rules) => rules,
+            Err(flaw) => {
+                return self.parents.iter_mut().for_each(|it| it.attached = Err(flaw.clone()));
+            }
+        };
+        let mut places = BTreeSet::new();
+        for parent in &self.parents {
+            let attached = parent.attached.iter().flatten();
+            places.extend(attached.map(|(listener, host)| (parent.gateway, *listener, host)));
+        }
+        let listeners: BTreeSet<_> =
+            places.iter().map(|(gateway, at, _)| (*gateway, *at)).collect();
+        for (gateway, listener) in listeners {
+            gateways[gateway].listeners[listener].attached += 1;
+        }
+        let ranks = if places.is_empty() { Vec::new() } else { self.add(draft, rules) };
+        for (gateway, listener, host) in places {
+            let (gateway, listener) = (&gateways[gateway], &gateways[gateway].listeners[listener]);
+            // Also while a certificate is missing, or the host would be lost meanwhile.
+            if *host != listener.host && gateway.refusal.is_none() && listener.refusal.is_none() {
+                draft.wishes.push(Wish::new(&gateway.object, &self.object, host));
+            }
+            draft.entries.extend(ranks.iter().filter(|_| listener.is_served).map(|rank| Entry {
+                owner: gateway.owner(),
+                port: listener.port,
+                listener: Some(listener.host.clone()),
+                host: host.clone(),
+                rank: *rank,
+            }));
+        }
+    }
+
+    /// What it takes of its namespace's [`room`].
+    fn points(&self) -> usize {
+        let rules = items(&self.object["spec"], "rules").iter();
+        let matches: usize = rules.map(|rule| items(rule, "matches").len().max(1)).sum();
+        let places = self.parents.iter().flat_map(|parent| parent.attached.iter().flatten());
+        places.map(|(_, host)| room::HOST + matches * room::rule(host)).sum()
+    }
+
+    /// All of them, or what is wrong with the first that cannot be followed as it is written.
+    fn rules(&mut self, draft: &mut Draft<'_>, kind: &'static str) -> Result<Vec<Rule>, Flaw> {
+        let namespace = object::namespace(&self.object);
+        let used = draft.expressions.get(namespace).copied().unwrap_or_default();
+        let (mut rules, mut left) = (Vec::new(), EXPRESSIONS_MAX - used);
+        for (index, rule) in items(&self.object["spec"], "rules").iter().enumerate() {
+            let at =
+                |(reason, why): Flaw| (reason, shortened(&format!("spec.rules[{index}].{why}")));
+            let matches = matches::read(kind, rule, &mut left);
+            // Those of a route that is refused have taken their time too.
+            draft.expressions.insert(namespace.to_owned(), EXPRESSIONS_MAX - left);
+            let matches = matches.map_err(at)?;
+            let unresolved = &mut self.unresolved;
+            let mut reader = actions::Reader { draft, kind, route: &self.object, unresolved };
+            rules.push((reader.action(rule).map_err(at)?, matches));
+        }
+        Ok(rules)
+    }
+
+    fn add(&self, draft: &mut Draft<'_>, rules: Vec<Rule>) -> Vec<Rank> {
+        let (mut ranks, made) = (Vec::new(), object::creation_timestamp(&self.object));
+        for (action, matches) in rules {
+            let action = draft.add_action(action);
+            for (conditions, precision) in matches {
+                let rule = draft.add_rule(conditions, action);
+                ranks.push(Rank { precision: Reverse(precision), made, rule });
+            }
+        }
+        ranks
+    }
+}
+
+/// A field of a rule holds what cannot be served.
+fn unsupported(field: &str, why: impl std::fmt::Display) -> Flaw {
+    ("UnsupportedValue", format!("{field}: {why}"))
+}

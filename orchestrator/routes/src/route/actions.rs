@@ -1,0 +1,168 @@
+//! What a rule does: its filters, its backends, its time.
+//!
+//! What it refers to and does not get answers 500 for its share, so that no request goes past a filter or to another rule's backend.
+
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue};
+use podium_gateway::table::{
+    Action, Backend, Edit, Filter, NewPath, Place, Redirect, Target, names_a_hop,
+};
+use podium_types::gateway::target;
+use podium_types::object;
+use serde_json::Value;
+
+use super::unsupported;
+use crate::draft::{Draft, Flaw, items, route_name, text};
+use crate::gateway::not_granted;
+
+/// Reads the rules of one route.
+pub(super) struct Reader<'a, 'b> {
+    pub(super) draft: &'a mut Draft<'b>,
+    pub(super) kind: &'static str,
+    pub(super) route: &'a Value,
+    pub(super) unresolved: &'a mut Option<Flaw>,
+}
+
+impl Reader<'_, '_> {
+    pub(super) fn action(&mut self, rule: &Value) -> Result<Action, Flaw> {
+        if let Some(field) = ["retry", "sessionPersistence"].iter().find(|it| !rule[**it].is_null())
+        {
+            return Err(unsupported(field, "not supported"));
+        }
+        let route = route_name(self.kind, self.route);
+        let Some(filters) = self.filters(rule, rule)? else {
+            return Ok(Action { route, ..Action::default() });
+        };
+        let mut targets = Vec::new();
+        for reference in items(rule, "backendRefs") {
+            let filters = self.filters(reference, rule)?;
+            let backend = self.backend(reference).filter(|_| filters.is_some());
+            let weight = number(&reference["weight"]).unwrap_or(1);
+            targets.push(Target { weight, backend, filters: filters.unwrap_or_default() });
+        }
+        // Nothing is tried again that a backend has got, so both limits begin together.
+        let limits = ["request", "backendRequest"].map(|it| limit(text(&rule["timeouts"], it)));
+        let limits = limits.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let timeout = limits.into_iter().filter(|limit| !limit.is_zero()).min();
+        Ok(Action { route, filters, targets, timeout })
+    }
+
+    fn backend(&mut self, reference: &Value) -> Option<Backend> {
+        let namespace = object::namespace(self.route);
+        let found = match target(reference, "Service", namespace) {
+            None => Err(("InvalidKind", format!("a {} is no backend", text(reference, "kind")))),
+            Some(key) if self.draft.charter.allows(self.kind, namespace, &key) => {
+                self.draft.backend(&key, &reference["port"])
+            }
+            Some(key) => Err(not_granted(&key)),
+        };
+        let backend = found.map_err(|flaw| self.unresolved.get_or_insert(flaw)).ok()?;
+        Some(Backend { is_http2: backend.is_http2 || self.kind == "GRPCRoute", ..backend })
+    }
+
+    /// Of a rule, or of one of its backends; none if one of them is an extension, of which there is none.
+    fn filters(&mut self, of: &Value, rule: &Value) -> Result<Option<Vec<Filter>>, Flaw> {
+        let mut filters = Vec::new();
+        for said in items(of, "filters") {
+            let kind = text(said, "type");
+            let part = |field: &str| {
+                let part = Some(&said[field]).filter(|it| it.is_object());
+                part.ok_or_else(|| unsupported("filters", format!("{kind} needs {field}")))
+            };
+            filters.extend(match kind {
+                "RequestHeaderModifier" => {
+                    Some(Filter::Request(edits(part("requestHeaderModifier")?)?))
+                }
+                "ResponseHeaderModifier" => {
+                    Some(Filter::Response(edits(part("responseHeaderModifier")?)?))
+                }
+                "URLRewrite" => Some(Filter::Rewrite(place(part("urlRewrite")?, rule)?)),
+                "RequestRedirect" => {
+                    Some(Filter::Redirect(redirect(part("requestRedirect")?, rule)?))
+                }
+                "RequestMirror" => self.mirror(part("requestMirror")?),
+                "ExtensionRef" => {
+                    let why = "there are no extensions for filters to refer to".to_owned();
+                    self.unresolved.get_or_insert(("InvalidKind", why));
+                    return Ok(None);
+                }
+                _ => return Err(unsupported("filters", format!("{kind} is not supported"))),
+            });
+        }
+        let moves = |it: &&Filter| matches!(it, Filter::Rewrite(_) | Filter::Redirect(_));
+        if filters.iter().filter(moves).count() > 1 {
+            let why = "filters: only one may be a RequestRedirect or a URLRewrite";
+            return Err(("IncompatibleFilters", why.to_owned()));
+        }
+        Ok(Some(filters))
+    }
+
+    fn mirror(&mut self, said: &Value) -> Option<Filter> {
+        let fraction = &said["fraction"];
+        let some = number(&fraction["numerator"]).or(number(&said["percent"])).unwrap_or(100);
+        let of = number(&fraction["denominator"]).unwrap_or(100);
+        Some(Filter::Mirror(self.backend(&said["backendRef"])?, some, of))
+    }
+}
+
+fn number<T: TryFrom<u64>>(said: &Value) -> Option<T> {
+    T::try_from(said.as_u64()?).ok()
+}
+
+/// `1h30m`, `500ms`; zero stands for none (GEP-2257).
+fn limit(said: &str) -> Result<Duration, Flaw> {
+    let parsed = said.parse::<jiff::SignedDuration>().ok().and_then(|it| it.try_into().ok());
+    let parsed = if said.is_empty() { Some(Duration::ZERO) } else { parsed };
+    parsed.ok_or_else(|| unsupported("timeouts", format!("{said:?} is no duration")))
+}
+
+fn edits(said: &Value) -> Result<Vec<Edit>, Flaw> {
+    let name = |name: &str| {
+        let valid = name.parse::<HeaderName>().ok().map(|name| name.to_string());
+        let valid = valid.filter(|name| !names_a_hop(name) && name != "content-length");
+        valid
+            .ok_or_else(|| unsupported("filters", format!("the header {name:?} cannot be changed")))
+    };
+    let pair = |it: &Value| {
+        let value = text(it, "value");
+        value.parse::<HeaderValue>().map_err(|why| unsupported("filters", why))?;
+        Ok::<_, Flaw>((name(text(it, "name"))?, value.to_owned()))
+    };
+    let set = items(said, "set").iter().map(|it| pair(it).map(|(n, v)| Edit::Set(n, v)));
+    let add = items(said, "add").iter().map(|it| pair(it).map(|(n, v)| Edit::Add(n, v)));
+    let remove = items(said, "remove").iter().filter_map(Value::as_str);
+    set.chain(add).chain(remove.map(|it| name(it).map(Edit::Remove))).collect()
+}
+
+fn place(said: &Value, rule: &Value) -> Result<Place, Flaw> {
+    let value = |field: &str| {
+        let path = text(&said["path"], field);
+        let is_path = path.starts_with('/') && !path.contains(['?', '#']);
+        let fits = path.is_empty() || is_path && path.parse::<http::uri::PathAndQuery>().is_ok();
+        fits.then(|| path.to_owned()).ok_or(unsupported("filters", format!("{path:?} is no path")))
+    };
+    let is_prefix = |it: &Value| matches!(text(&it["path"], "type"), "" | "PathPrefix");
+    let path = match text(&said["path"], "type") {
+        "" => None,
+        "ReplaceFullPath" => Some(NewPath::Whole(value("replaceFullPath")?)),
+        _ if items(rule, "matches").iter().all(is_prefix) => {
+            Some(NewPath::Prefix(value("replacePrefixMatch")?))
+        }
+        _ => return Err(unsupported("filters", "ReplacePrefixMatch needs matches by PathPrefix")),
+    };
+    let host = said["hostname"].as_str().map(str::to_owned);
+    if host.as_ref().is_some_and(|host| host.starts_with('*')) {
+        return Err(unsupported("filters", "a hostname may be no wildcard here"));
+    }
+    Ok(Place { host, path })
+}
+
+fn redirect(said: &Value, rule: &Value) -> Result<Redirect, Flaw> {
+    Ok(Redirect {
+        status: number(&said["statusCode"]).unwrap_or(302),
+        is_secure: said["scheme"].as_str().map(|scheme| scheme == "https"),
+        port: number(&said["port"]),
+        place: place(said, rule)?,
+    })
+}

@@ -1,0 +1,143 @@
+//! The `matches` of a rule: what each asks of a request, and how precise that is.
+
+use std::collections::BTreeSet;
+
+use http::HeaderName;
+use podium_gateway::path;
+use podium_gateway::table::{Condition, Text, expression};
+use serde_json::Value;
+
+use super::{EXPRESSIONS_MAX, unsupported};
+use crate::draft::{Flaw, items, text};
+use crate::sites::{PathKind, Precision};
+
+const EXPRESSION: &str = "RegularExpression";
+/// As Gateway API has it for paths. Three bytes can take kilobytes before the size of the whole is known.
+const PATTERN_BYTES_MAX: usize = 1024;
+
+/// One for each, and one for all requests if there is none. `left` is how many expressions the namespace may still have.
+pub(super) fn read(
+    kind: &str,
+    rule: &Value,
+    left: &mut usize,
+) -> Result<Vec<(Vec<Condition>, Precision)>, Flaw> {
+    let said = items(rule, "matches");
+    let all = if said.is_empty() { &[Value::Null] } else { said };
+    let one = |said: &Value| {
+        let mut found = Match { conditions: Vec::new(), precision: Precision::default(), left };
+        if kind == "GRPCRoute" { found.call(&said["method"]) } else { found.path(said) }?;
+        found.precision.headers = found.named(items(said, "headers"), true)?;
+        found.precision.parameters = found.named(items(said, "queryParams"), false)?;
+        Ok((found.conditions, found.precision))
+    };
+    all.iter().map(one).collect::<Result<_, String>>().map_err(|why| unsupported("matches", why))
+}
+
+struct Match<'a> {
+    conditions: Vec<Condition>,
+    precision: Precision,
+    left: &'a mut usize,
+}
+
+impl Match<'_> {
+    fn path(&mut self, said: &Value) -> Result<(), String> {
+        let value = said["path"]["value"].as_str().unwrap_or("/");
+        let normal = || path::normal(value).ok_or_else(|| format!("{value:?} is no path"));
+        let (kind, condition) = match text(&said["path"], "type") {
+            EXPRESSION => (PathKind::Expression, Condition::Path(self.like(value)?)),
+            "Exact" => (PathKind::Exact, Condition::Path(Text::Exact(normal()?.into()))),
+            _ => (PathKind::Prefix, Condition::Prefix(normal()?.trim_end_matches('/').into())),
+        };
+        (self.precision.path, self.precision.path_bytes) =
+            (kind, value.trim_end_matches('/').len());
+        self.conditions.push(condition);
+        if let Some(method) = said["method"].as_str() {
+            self.precision.method_bytes = 1;
+            self.conditions.push(Condition::Method(method.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// A call of gRPC has the path `/service/method`.
+    fn call(&mut self, said: &Value) -> Result<(), String> {
+        let (service, method) = (text(said, "service"), text(said, "method"));
+        (self.precision.path_bytes, self.precision.method_bytes) = (service.len(), method.len());
+        let any = |part: &str| format!("(?:{})", if part.is_empty() { "[^/]+" } else { part });
+        let is_exact = said["type"] != EXPRESSION;
+        let path = match (service, method) {
+            ("", "") => Condition::Prefix(String::new()),
+            (_, "") if is_exact => Condition::Prefix(format!("/{service}")),
+            _ if is_exact && !service.is_empty() => {
+                Condition::Path(Text::Exact(format!("/{service}/{method}")))
+            }
+            _ => Condition::Path(self.like(&format!("/{}/{}", any(service), any(method)))?),
+        };
+        let is_grpc = Text::Like("application/grpc.*".to_owned());
+        self.conditions.extend([path, Condition::Header("content-type".to_owned(), is_grpc)]);
+        Ok(())
+    }
+
+    /// Headers, or parameters of the query; of each name the first counts. Gives how many.
+    fn named(&mut self, all: &[Value], are_headers: bool) -> Result<usize, String> {
+        let mut names = BTreeSet::new();
+        for said in all {
+            let (mut name, value) = (text(said, "name").to_owned(), text(said, "value"));
+            if are_headers {
+                let valid =
+                    name.parse::<HeaderName>().map_err(|_| format!("{name:?} is no header"))?;
+                name = valid.to_string();
+            }
+            if names.insert(name.clone()) {
+                let is_like = said["type"] == EXPRESSION;
+                let text = if is_like { self.like(value)? } else { Text::Exact(value.to_owned()) };
+                let condition = if are_headers { Condition::Header } else { Condition::Query };
+                self.conditions.push(condition(name, text));
+            }
+        }
+        Ok(names.len())
+    }
+
+    fn like(&mut self, pattern: &str) -> Result<Text, String> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(format!("a regular expression may have {PATTERN_BYTES_MAX} bytes"));
+        }
+        *self.left = self.left.checked_sub(weight(pattern)).ok_or_else(|| {
+            format!("the routes of a namespace may have {EXPRESSIONS_MAX} regular expressions")
+        })?;
+        let pattern = podium_types::re2::translate(pattern)?;
+        expression(&pattern)?;
+        Ok(Text::Like(pattern))
+    }
+}
+
+/// For how many an expression counts. Where case is ignored, a class that goes beyond ASCII takes milliseconds to make.
+fn weight(pattern: &str) -> usize {
+    // With `x`, flags can hide behind spaces.
+    let folds = |rest: &str| {
+        rest.bytes().take_while(u8::is_ascii_alphabetic).any(|flag| b"ix".contains(&flag))
+    };
+    if !pattern.split("(?").skip(1).any(folds) {
+        return 1;
+    }
+    let signs = [r"\p", r"\P", r"\x{", r"\D", r"\S", r"\W", "[:^"];
+    let named: usize = signs.into_iter().map(|sign| pattern.matches(sign).count()).sum();
+    1 + named + pattern.chars().filter(|letter| !letter.is_ascii()).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_expression_that_is_dear_to_make_is_refused_unmade() {
+        let why = |pattern: String| {
+            let rule = json!({"matches": [{"path": {"type": EXPRESSION, "value": pattern}}]});
+            read("HTTPRoute", &rule, &mut 9).err().map(|(_, why)| why).unwrap_or_default()
+        };
+        assert_eq!(why(r"(?i)/a\d+".to_owned()), "");
+        assert!(why(r"\pL".repeat(400)).ends_with("bytes"));
+        assert!(why(format!("(?i){}", r"\pL".repeat(9))).ends_with("regular expressions"));
+    }
+}

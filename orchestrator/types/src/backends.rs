@@ -1,0 +1,194 @@
+//! Which endpoints of a Service get the connections that begin at a node, or come in by it.
+//!
+//! One answer for the node, which tells it to its kernel, and for `podium path`, which tells it to people. Traffic policies are
+//! KEP-2086, endpoints that end KEP-1669, hints KEP-4444 and KEP-3015.
+
+use std::net::IpAddr;
+
+use crate::k8s::api::core::v1::ServicePort;
+use crate::k8s::api::discovery::v1::{Endpoint, EndpointSlice};
+
+/// The label by which a slice names its Service.
+pub const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+/// The label by which a node names its zone.
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
+/// The node that chooses.
+#[derive(Debug, Clone, Copy)]
+pub struct Place<'a> {
+    /// Its name.
+    pub node: &'a str,
+    /// Its zone, if it says one.
+    pub zone: Option<&'a str>,
+}
+
+/// An address and port behind a port of a Service.
+#[derive(Debug, Clone, Copy)]
+pub struct Backend<'a> {
+    /// A pod's, or whatever the slice's writer meant.
+    pub address: IpAddr,
+    /// The port there.
+    pub port: u16,
+    /// What its slice says of it.
+    pub endpoint: &'a Endpoint,
+}
+
+impl Backend<'_> {
+    /// Unknown counts as ready (discovery/v1, EndpointConditions).
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.endpoint.conditions.as_ref().and_then(|it| it.ready).unwrap_or(true)
+    }
+
+    /// Whether it is on this node.
+    #[must_use]
+    pub fn is_on(&self, node: &str) -> bool {
+        self.endpoint.node_name.as_deref() == Some(node)
+    }
+
+    fn serves_while_it_ends(&self) -> bool {
+        let conditions = self.endpoint.conditions.as_ref();
+        conditions.is_some_and(|it| it.serving != Some(false) && it.terminating == Some(true))
+    }
+
+    fn nodes(&self) -> Vec<&str> {
+        let hints = self.endpoint.hints.iter().flat_map(|it| it.for_nodes.iter().flatten());
+        hints.map(|it| it.name.as_str()).collect()
+    }
+
+    fn zones(&self) -> Vec<&str> {
+        let hints = self.endpoint.hints.iter().flat_map(|it| it.for_zones.iter().flatten());
+        hints.map(|it| it.name.as_str()).collect()
+    }
+}
+
+/// Why it is these, and not the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Choice {
+    /// They are ready.
+    Ready,
+    /// They are ready, and meant for this node.
+    SameNode,
+    /// They are ready, and meant for this node's zone.
+    SameZone,
+    /// None is ready; these are ending, and still serve.
+    Ending,
+}
+
+/// Everything of one family of addresses that is behind a port, ready or not.
+pub fn behind<'a>(
+    slices: impl Iterator<Item = &'a EndpointSlice>,
+    port: &ServicePort,
+    ipv6: bool,
+) -> Vec<Backend<'a>> {
+    let mut all = Vec::new();
+    for slice in slices.filter(|slice| slice.address_type == if ipv6 { "IPv6" } else { "IPv4" }) {
+        let named = slice.ports.iter().flatten().find(|it| {
+            it.name.as_deref().unwrap_or_default() == port.name.as_deref().unwrap_or_default()
+                && it.protocol.as_deref().unwrap_or("TCP")
+                    == port.protocol.as_deref().unwrap_or("TCP")
+        });
+        let Some(port) = named.and_then(|it| u16::try_from(it.port?).ok()) else { continue };
+        for endpoint in slice.endpoints.iter().flatten() {
+            let addresses = endpoint.addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok());
+            let addresses = addresses.filter(|address| address.is_ipv6() == ipv6);
+            all.extend(addresses.map(|address| Backend { address, port, endpoint }));
+        }
+    }
+    all
+}
+
+/// Those that get connections under a traffic policy, which is `Local` or anything else. There may be none.
+#[must_use]
+pub fn chosen<'a>(
+    all: &[Backend<'a>],
+    policy: Option<&str>,
+    place: Place<'_>,
+) -> (Vec<Backend<'a>>, Choice) {
+    let is_local = policy == Some("Local");
+    let allowed = all.iter().filter(|it| !is_local || it.is_on(place.node)).copied();
+    let ready: Vec<_> = allowed.clone().filter(Backend::is_ready).collect();
+    if ready.is_empty() {
+        return (allowed.filter(Backend::serves_while_it_ends).collect(), Choice::Ending);
+    }
+    if !is_local {
+        if let Some(near) = hinted(&ready, place.node, Backend::nodes) {
+            return (near, Choice::SameNode);
+        }
+        if let Some(near) = place.zone.and_then(|zone| hinted(&ready, zone, Backend::zones)) {
+            return (near, Choice::SameZone);
+        }
+    }
+    (ready, Choice::Ready)
+}
+
+/// Hints count when all have some, so not while they come or go, and when one is for this place.
+fn hinted<'a>(
+    ready: &[Backend<'a>],
+    place: &str,
+    hints: for<'b> fn(&'b Backend<'a>) -> Vec<&'b str>,
+) -> Option<Vec<Backend<'a>>> {
+    if ready.iter().any(|it| hints(it).is_empty()) {
+        return None;
+    }
+    let near: Vec<_> = ready.iter().filter(|it| hints(it).contains(&place)).copied().collect();
+    (!near.is_empty()).then_some(near)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const HERE: Place<'static> = Place { node: "n1", zone: Some("east") };
+
+    fn endpoint(last: u8, node: &str, more: Value) -> Value {
+        let mut endpoint = more;
+        endpoint["addresses"] = json!([format!("10.244.0.{last}")]);
+        endpoint["nodeName"] = json!(node);
+        endpoint
+    }
+
+    fn choose(endpoints: &[Value], policy: &str) -> (String, Choice) {
+        let slice = json!({"metadata": {}, "addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 80}]});
+        let slice: EndpointSlice = serde_json::from_value(slice).expect("a slice");
+        assert!(behind([&slice].into_iter(), &ServicePort::default(), true).is_empty());
+        let all = behind([&slice].into_iter(), &ServicePort::default(), false);
+        let (chosen, why) = chosen(&all, Some(policy), HERE);
+        (chosen.iter().map(|it| it.address.to_string().replace("10.244.0.", "")).collect(), why)
+    }
+
+    #[test]
+    fn endpoints_that_end_serve_only_while_the_policy_leaves_no_other() {
+        let ending = json!({"conditions": {"ready": false, "serving": true, "terminating": true}});
+        let unready = json!({"conditions": {"ready": false, "serving": false}});
+        let all =
+            [endpoint(2, "n1", ending), endpoint(3, "n1", unready), endpoint(4, "n2", json!({}))];
+        assert_eq!(choose(&all, "Cluster"), ("4".into(), Choice::Ready));
+        assert_eq!(choose(&all[..2], "Cluster"), ("2".into(), Choice::Ending));
+        assert_eq!(choose(&all, "Local"), ("2".into(), Choice::Ending));
+        assert_eq!(choose(&all[1..], "Local").0, "");
+    }
+
+    #[test]
+    fn hints_prefer_the_node_then_the_zone_and_count_only_if_all_have_them() {
+        let near = |last, node: &str, zone: &str| {
+            endpoint(
+                last,
+                node,
+                json!({"hints": {"forNodes": [{"name": node}], "forZones": [{"name": zone}]}}),
+            )
+        };
+        let all = [
+            endpoint(1, "n4", json!({})),
+            near(2, "n1", "east"),
+            near(3, "n2", "east"),
+            near(4, "n3", "west"),
+        ];
+        assert_eq!(choose(&all, "Cluster"), ("1234".into(), Choice::Ready));
+        assert_eq!(choose(&all[1..], "Cluster"), ("2".into(), Choice::SameNode));
+        assert_eq!(choose(&all[2..], "Cluster"), ("3".into(), Choice::SameZone));
+        assert_eq!(choose(&all[3..], "Cluster"), ("4".into(), Choice::Ready));
+    }
+}

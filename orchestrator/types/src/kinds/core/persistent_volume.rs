@@ -1,0 +1,232 @@
+//! PersistentVolume: bytes that outlive pods, and the way to them.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::persistent_volume_claim::{phase, short_modes, size, validate_shared};
+use super::pod::{validate_host_path, validate_node_selector};
+use crate::defaults::{absent, text as text_or};
+use crate::kinds::storage::csi_driver::name_reasons as driver_name;
+use crate::object::{self, child_mut, map_of};
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::storage::{self, VOLUME_PROTECTION};
+use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
+use crate::validation::{Path, Report, entries, items, text};
+use crate::{GroupResource, names};
+
+/// `persistentvolumes`
+pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumes");
+
+/// The sources that nodes can open.
+const SOURCES: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
+/// The fields of the spec that are no source.
+const GENERAL: [&str; 9] = [
+    "accessModes",
+    "capacity",
+    "claimRef",
+    "mountOptions",
+    "nodeAffinity",
+    POLICY,
+    "storageClassName",
+    "volumeAttributesClassName",
+    "volumeMode",
+];
+const POLICY: &str = "persistentVolumeReclaimPolicy";
+/// The Secrets that a driver is given, by occasion.
+const SECRETS: [&str; 5] = [
+    "controllerExpandSecretRef",
+    "controllerPublishSecretRef",
+    "nodeExpandSecretRef",
+    "nodePublishSecretRef",
+    "nodeStageSecretRef",
+];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        returns_deleted: true,
+        ..Definition::new(RESOURCE, "PersistentVolume", Volume).short(&["pv"])
+    }
+}
+
+struct Volume;
+
+impl Rules for Volume {
+    fn set_defaults(&self, object: &mut Value) {
+        let spec = child_mut(map_of(object), "spec");
+        text_or(spec, POLICY, "Retain");
+        text_or(spec, "volumeMode", "Filesystem");
+        if let Some(Value::Object(folder)) = spec.get_mut("hostPath") {
+            absent(folder, "type", "");
+        }
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({"phase": "Pending"}));
+        object::add_finalizer(object, VOLUME_PROTECTION);
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        validate_shared(report, &path, spec);
+        size(report, &path.child("capacity").key("storage"), &spec["capacity"]["storage"]);
+        for (name, _) in entries(spec, "capacity").filter(|(name, _)| *name != "storage") {
+            report.not_supported(&path.child("capacity"), &name.into(), &["storage"]);
+        }
+        match text(spec, POLICY) {
+            "Recycle" => report.forbidden(
+                &path.child(POLICY),
+                "Recycle is not supported by Podium; Delete and Retain are",
+            ),
+            _ => report.one_of(&path.child(POLICY), &spec[POLICY], &["Delete", "Retain"]),
+        }
+        source(report, &path, spec);
+        affinity(report, &path.child("nodeAffinity"), spec);
+        let Some(old) = old.map(|old| &old["spec"]) else { return };
+        for field in SOURCES {
+            if without_expansion(&spec[field]) != without_expansion(&old[field]) {
+                report.forbidden(&path.child(field), "the source is immutable after creation");
+            }
+        }
+        report.immutable(&path.child("volumeMode"), &spec["volumeMode"], &old["volumeMode"]);
+        if !old["nodeAffinity"].is_null() {
+            report.immutable(
+                &path.child("nodeAffinity"),
+                &spec["nodeAffinity"],
+                &old["nodeAffinity"],
+            );
+        }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let phases = ["Available", "Bound", "Failed", "Pending", "Released"];
+        report.one_of(
+            &Path::Root.child("status").child("phase"),
+            &object["status"]["phase"],
+            &phases,
+        );
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Capacity", "How large it is."),
+            string("Access Modes", "Who may have it open at once."),
+            string("Reclaim Policy", "What becomes of it when its claim is gone."),
+            string("Status", "Whether a claim has it."),
+            string("Claim", "Which that is."),
+            string("StorageClass", "Of what sort it is."),
+            string("VolumeAttributesClass", "How it is tuned."),
+            string("Reason", "Why it has failed."),
+            AGE,
+            string("VolumeMode", "Whether it is a file system or a device.").wide(),
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let claim = &object["spec"]["claimRef"];
+        let claim = claim
+            .is_object()
+            .then(|| format!("{}/{}", text(claim, "namespace"), text(claim, "name")));
+        vec![
+            name(object),
+            table::text(object, &["spec", "capacity", "storage"], ""),
+            short_modes(&object["spec"]),
+            table::text(object, &["spec", POLICY], ""),
+            phase(object),
+            claim.unwrap_or_default().into(),
+            storage::class_of(object).into(),
+            table::text(object, &["spec", "volumeAttributesClassName"], UNSET),
+            table::text(object, &["status", "reason"], ""),
+            since_creation(object, now),
+            table::text(object, &["spec", "volumeMode"], UNSET),
+        ]
+    }
+}
+
+fn source(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let fields = spec.as_object().into_iter().flatten();
+    let mut sources = fields.filter(|(field, _)| !GENERAL.contains(&field.as_str()));
+    let Some((kind, source)) = sources.next() else {
+        return report.required(path, "must specify a volume type");
+    };
+    for (other, _) in sources {
+        report.forbidden(&path.child(other), "may not specify more than 1 volume type");
+    }
+    let own = path.child(kind);
+    match kind.as_str() {
+        "csi" => csi(report, &own, source),
+        "hostPath" | "local" => validate_host_path(report, &own, source),
+        "nfs" => validate_nfs(report, &own, source),
+        _ => {
+            let detail = format!("not supported by Podium yet; {} are", SOURCES.join(", "));
+            report.forbidden(&own, &detail);
+        }
+    }
+    if kind == "hostPath" && !items(spec, "mountOptions").is_empty() {
+        report.forbidden(
+            &path.child("mountOptions"),
+            "may not specify mount options for this volume type",
+        );
+    }
+    if matches!(kind.as_str(), "hostPath" | "nfs") && spec["volumeMode"] == "Block" {
+        report.invalid(
+            &path.child("volumeMode"),
+            "Block",
+            "only csi and local volumes can be devices",
+        );
+    }
+    if kind != "csi" && !spec["volumeAttributesClassName"].is_null() {
+        report.required(
+            &path.child("csi"),
+            "has to be specified when using volumeAttributesClassName",
+        );
+    }
+}
+
+fn csi(report: &mut Report, path: &Path<'_>, source: &Value) {
+    report.name(&path.child("driver"), &source["driver"], driver_name);
+    if text(source, "volumeHandle").is_empty() {
+        report.required(&path.child("volumeHandle"), "");
+    }
+    for field in SECRETS.into_iter().filter(|field| source[*field].is_object()) {
+        let (path, secret) = (path.child(field), &source[field]);
+        report.name(&path.child("name"), &secret["name"], names::dns_subdomain);
+        report.name(&path.child("namespace"), &secret["namespace"], names::dns_label);
+    }
+}
+
+/// The source `nfs`, of a volume or of a pod.
+pub(crate) fn validate_nfs(report: &mut Report, path: &Path<'_>, source: &Value) {
+    // The kernel is given it among options, which commas keep apart.
+    report.name(&path.child("server"), &source["server"], |server| {
+        let is_plain = server.chars().all(|it| it.is_ascii_alphanumeric() || ".-_:[]".contains(it));
+        Vec::from_iter((!is_plain).then(|| "must be a host name or an address".to_owned()))
+    });
+    report.name(&path.child("path"), &source["path"], |folder| {
+        Vec::from_iter((!folder.starts_with('/')).then(|| "must be an absolute path".to_owned()))
+    });
+}
+
+fn affinity(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    match (&spec["nodeAffinity"], &spec["nodeAffinity"]["required"]) {
+        (Value::Null, _) if spec["local"].is_object() => {
+            report.required(path, "Local volume requires node affinity");
+        }
+        (Value::Null, _) => {}
+        (_, Value::Null) => {
+            report.required(&path.child("required"), "must specify required node constraints");
+        }
+        (_, required) => validate_node_selector(report, &path.child("required"), required),
+    }
+}
+
+/// The Secrets for growing may be named later.
+fn without_expansion(source: &Value) -> Value {
+    let mut source = source.clone();
+    if let Some(fields) = source.as_object_mut() {
+        fields.retain(|field, _| !field.ends_with("ExpandSecretRef"));
+    }
+    source
+}

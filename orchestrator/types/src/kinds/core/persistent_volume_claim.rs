@@ -1,0 +1,225 @@
+//! PersistentVolumeClaim: a request for a volume, which outlives the pods that use it.
+
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
+
+use crate::defaults::{absent, text as text_or};
+use crate::object::{self, at, child_mut, map_of};
+use crate::resource::{Definition, Rules, Subresource};
+use crate::schema::{Mark, by};
+use crate::storage::{self, ACCESS_MODES, CLAIM_PROTECTION, CLASS_BETA};
+use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
+use crate::validation::selector::label_selector;
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names, quantity};
+
+/// `persistentvolumeclaims`
+pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumeclaims");
+
+const MERGE: &[Mark] = &[("PersistentVolumeClaimStatus", "conditions", by("type"))];
+const ATTRIBUTES: &str = "volumeAttributesClassName";
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        subresources: vec![Subresource::status()],
+        returns_deleted: true,
+        merge_marks: MERGE,
+        ..Definition::new(RESOURCE, "PersistentVolumeClaim", Claim).short(&["pvc"])
+    }
+}
+
+struct Claim;
+
+impl Rules for Claim {
+    fn set_defaults(&self, object: &mut Value) {
+        let spec = child_mut(map_of(object), "spec");
+        spec_defaults(spec);
+        // The two fields say the same, for readers of either.
+        let source = spec.get("dataSource").or_else(|| spec.get("dataSourceRef")).cloned();
+        if let Some(source) = source.filter(|it| it.is_object() && it["namespace"].is_null()) {
+            absent(spec, "dataSource", source.clone());
+            absent(spec, "dataSourceRef", source);
+        }
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({"phase": "Pending"}));
+        object::add_finalizer(object, CLAIM_PROTECTION);
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        validate_spec(report, &Path::Root.child("spec"), &object["spec"]);
+        if let Some(old) = old {
+            changes(report, object, old);
+        }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        report.one_of(&path.child("phase"), &status["phase"], &["Bound", "Lost", "Pending"]);
+        for field in ["capacity", "allocatedResources"] {
+            not_negative(report, &path.child(field).key("storage"), &status[field]["storage"]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Status", "Whether it has its volume."),
+            string("Volume", "Which that is."),
+            string("Capacity", "How large that is."),
+            string("Access Modes", "Who may have it open at once."),
+            string("StorageClass", "Of what sort it is."),
+            string("VolumeAttributesClass", "How it is tuned."),
+            AGE,
+            string("VolumeMode", "Whether it is a file system or a device.").wide(),
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        vec![
+            name(object),
+            phase(object),
+            table::text(object, &["spec", "volumeName"], ""),
+            table::text(object, &["status", "capacity", "storage"], ""),
+            short_modes(&object["status"]),
+            storage::class_of(object).into(),
+            table::text(object, &["spec", ATTRIBUTES], UNSET),
+            since_creation(object, now),
+            table::text(object, &["spec", "volumeMode"], UNSET),
+        ]
+    }
+}
+
+/// Of a claim, or of a template of one.
+pub(crate) fn spec_defaults(spec: &mut Map<String, Value>) {
+    text_or(spec, "volumeMode", "Filesystem");
+}
+
+/// Of a claim, or of a template of one.
+pub(crate) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    validate_shared(report, path, spec);
+    label_selector(report, &path.child("selector"), &spec["selector"]);
+    let request = at(spec, &["resources", "requests", "storage"]);
+    size(report, &path.child("resources").key("storage"), request);
+    for field in ["dataSource", "dataSourceRef"] {
+        if spec[field].is_object() {
+            data_source(report, &path.child(field), &spec[field]);
+        }
+    }
+    let (source, reference) = (&spec["dataSource"], &spec["dataSourceRef"]);
+    let differs = |field: &&str| text(source, field) != text(reference, field);
+    if source.is_object()
+        && reference.is_object()
+        && ["apiGroup", "kind", "name"].iter().any(differs)
+    {
+        report.invalid(&path.child("dataSource"), source.clone(), "must match dataSourceRef");
+    }
+}
+
+/// What claims and volumes both say.
+pub(super) fn validate_shared(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let (list, modes) = (path.child("accessModes"), items(spec, "accessModes"));
+    if modes.is_empty() {
+        report.required(&list, "at least 1 access mode is required");
+    }
+    for mode in modes {
+        report.one_of(&list, mode, &ACCESS_MODES.map(|(mode, _)| mode));
+    }
+    let is_for_one_pod = |mode: &Value| mode == "ReadWriteOncePod";
+    if modes.iter().any(is_for_one_pod) && !modes.iter().all(is_for_one_pod) {
+        report.forbidden(&list, "may not use ReadWriteOncePod with other access modes");
+    }
+    report.one_of(&path.child("volumeMode"), &spec["volumeMode"], &["Block", "Filesystem"]);
+    for field in ["storageClassName", ATTRIBUTES] {
+        let class = text(spec, field);
+        if !class.is_empty() {
+            report.reasons(&path.child(field), class, names::dns_subdomain(class));
+        }
+    }
+}
+
+/// An amount of storage must be there, and above zero.
+pub(super) fn size(report: &mut Report, path: &Path<'_>, amount: &Value) {
+    match quantity::of(amount) {
+        None => report.required(path, ""),
+        Some(size) if size.is_negative() || size.is_zero() => {
+            report.invalid(path, amount.clone(), "must be greater than zero");
+        }
+        Some(_) => {}
+    }
+}
+
+/// An amount that is there must not be below zero.
+pub(crate) fn not_negative(report: &mut Report, path: &Path<'_>, amount: &Value) {
+    if quantity::of(amount).is_some_and(crate::Quantity::is_negative) {
+        report.invalid(path, amount.clone(), "must be greater than or equal to 0");
+    }
+}
+
+fn data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
+    report.name(&path.child("name"), &source["name"], names::path_segment);
+    report.name(&path.child("kind"), &source["kind"], names::kind);
+    if text(source, "apiGroup").is_empty() && source["kind"] != "PersistentVolumeClaim" {
+        let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+        report.invalid(path, source["kind"].clone(), detail);
+    }
+    if !text(source, "namespace").is_empty() {
+        report.not_yet(&path.child("namespace"));
+    }
+}
+
+/// Volume and class are named once; size and attributes change when there is a volume; nothing else does.
+fn changes(report: &mut Report, new: &Value, old: &Value) {
+    let (path, is_bound) = (Path::Root.child("spec"), old["status"]["phase"] == "Bound");
+    let fixed = |claim: &Value| {
+        let mut spec = claim["spec"].clone();
+        let fields = map_of(&mut spec);
+        if text(&old["spec"], "volumeName").is_empty() {
+            fields.remove("volumeName");
+        }
+        if old["spec"]["storageClassName"].is_null() {
+            fields.remove("storageClassName");
+        }
+        if is_bound {
+            fields.remove(ATTRIBUTES);
+            child_mut(child_mut(fields, "resources"), "requests").remove("storage");
+        }
+        spec
+    };
+    if fixed(new) != fixed(old) {
+        let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+        report.forbidden(&path, detail);
+    }
+    // A size that the driver cannot give may be taken back, as far as it was not given.
+    let has = quantity::of(at(old, &["status", "capacity", "storage"]));
+    let wants = storage::requested(new);
+    if wants < storage::requested(old) && has.is_none_or(|has| wants <= has) {
+        let (resources, detail) =
+            (path.child("resources"), "field can not be less than status.capacity");
+        report.forbidden(&resources.child("requests").child("storage"), detail);
+    }
+    let is_tuned = !text(&old["status"], "currentVolumeAttributesClassName").is_empty();
+    let names_one = |claim: &Value| !text(&claim["spec"], ATTRIBUTES).is_empty();
+    if is_tuned && names_one(old) && !names_one(new) {
+        report.forbidden(&path.child(ATTRIBUTES), "may not be taken away once a class is applied");
+    }
+    let older = |claim| at(claim, &["metadata", "annotations", CLASS_BETA]);
+    let metadata = Path::Root.child("metadata");
+    report.immutable(&metadata.child("annotations").key(CLASS_BETA), older(new), older(old));
+}
+
+/// The phase of a claim or a volume, as tables show it.
+pub(super) fn phase(object: &Value) -> Value {
+    match object::deletion_timestamp(object) {
+        Some(_) => "Terminating".into(),
+        None => table::text(object, &["status", "phase"], ""),
+    }
+}
+
+/// `RWO,RWX`
+pub(super) fn short_modes(holder: &Value) -> Value {
+    let modes = items(holder, "accessModes");
+    let short = ACCESS_MODES.iter().filter(|(mode, _)| modes.iter().any(|it| it == mode));
+    short.map(|(_, short)| *short).collect::<Vec<_>>().join(",").into()
+}

@@ -1,0 +1,78 @@
+//! Volumes of a pod that claims or drivers stand behind, and those of them that containers get as devices.
+
+use serde_json::Value;
+
+use crate::kinds::core::persistent_volume_claim::validate_spec;
+use crate::kinds::storage::csi_driver;
+use crate::names;
+use crate::validation::{Path, Report, entries, items, metadata, text};
+
+/// The source `persistentVolumeClaim`.
+pub(super) fn named(report: &mut Report, path: &Path<'_>, source: &Value) {
+    report.name(&path.child("claimName"), &source["claimName"], names::path_segment);
+}
+
+/// The source `ephemeral`.
+pub(super) fn made(report: &mut Report, path: &Path<'_>, source: &Value) {
+    let (path, template) = (path.child("volumeClaimTemplate"), &source["volumeClaimTemplate"]);
+    if template.is_null() {
+        return report.required(&path, "");
+    }
+    let marks = path.child("metadata");
+    metadata::labels(report, &marks.child("labels"), &template["metadata"]["labels"]);
+    metadata::annotations(report, &marks.child("annotations"), &template["metadata"]);
+    for (field, value) in entries(template, "metadata") {
+        if !["annotations", "labels"].contains(&field) && !value.is_null() {
+            report.forbidden(&marks.child(field), "cannot be set");
+        }
+    }
+    validate_spec(report, &path.child("spec"), &template["spec"]);
+}
+
+/// The source `csi`.
+pub(super) fn inline(report: &mut Report, path: &Path<'_>, source: &Value) {
+    report.name(&path.child("driver"), &source["driver"], csi_driver::name_reasons);
+    let (path, secret) = (path.child("nodePublishSecretRef"), &source["nodePublishSecretRef"]);
+    if !secret.is_null() {
+        report.name(&path.child("name"), &secret["name"], names::dns_subdomain);
+    }
+}
+
+/// The `volumeDevices` of all containers.
+pub(super) fn devices(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    for list in ["containers", "initContainers", "ephemeralContainers"] {
+        for (index, container) in items(spec, list).iter().enumerate() {
+            let list = path.child(list);
+            of_container(report, &list.index(index).child("volumeDevices"), container, spec);
+        }
+    }
+}
+
+fn of_container(report: &mut Report, list: &Path<'_>, container: &Value, spec: &Value) {
+    let (devices, mounts) = (items(container, "volumeDevices"), items(container, "volumeMounts"));
+    for (index, device) in devices.iter().enumerate() {
+        let path = list.index(index);
+        for (field, of_mount) in [("name", "name"), ("devicePath", "mountPath")] {
+            let (path, value) = (path.child(field), text(device, field));
+            if value.is_empty() {
+                report.required(&path, "");
+            } else if devices.iter().take(index).any(|other| text(other, field) == value) {
+                report.invalid(&path, value, "must be unique");
+            } else if mounts.iter().any(|mount| text(mount, of_mount) == value) {
+                report.invalid(&path, value, "must not already exist in volumeMounts");
+            }
+        }
+        let (name, place) = (text(device, "name"), text(device, "devicePath"));
+        if place.split('/').any(|part| part == "..") {
+            report.invalid(&path.child("devicePath"), place, "can not contain backsteps ('..')");
+        }
+        match items(spec, "volumes").iter().find(|volume| text(volume, "name") == name) {
+            None => report.not_found(&path.child("name"), name),
+            Some(it) if it["persistentVolumeClaim"].is_null() && it["ephemeral"].is_null() => {
+                let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
+                report.invalid(&path.child("name"), name, detail);
+            }
+            Some(_) => {}
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The ways to a Service from outside the cluster: external addresses, a balancer's, and which fields go with them.
+
+use std::net::IpAddr;
+
+use serde_json::{Map, Value, json};
+
+use crate::names;
+use crate::object::{at, child_mut, i64_at, list_at, map_of};
+use crate::validation::{Path, Report, items, text};
+
+/// What `spec.loadBalancerSourceRanges` was before it was a field.
+pub const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+const HEALTH_PORT: &str = "healthCheckNodePort";
+const BALANCED: &str = "may only be used when `type` is 'LoadBalancer'";
+
+/// A range of clients, as Services write them: spaces around it do not count.
+#[must_use]
+pub fn source_range(text: &str) -> Option<(IpAddr, u8)> {
+    let (address, prefix) = text.trim().split_once('/')?;
+    let (address, prefix): (IpAddr, u8) = (address.parse().ok()?, prefix.parse().ok()?);
+    (prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, prefix))
+}
+
+/// Whether a Service with this `spec` has a port on which nodes tell its balancer whether they have endpoints.
+#[must_use]
+pub fn needs_health_port(spec: &Value) -> bool {
+    is_balanced(spec) && spec["externalTrafficPolicy"] == "Local"
+}
+
+fn is_balanced(spec: &Value) -> bool {
+    spec["type"] == "LoadBalancer"
+}
+
+fn is_reached_from_outside(spec: &Value) -> bool {
+    let has_addresses = spec["type"] == "ClusterIP" && !items(spec, "externalIPs").is_empty();
+    is_balanced(spec) || spec["type"] == "NodePort" || has_addresses
+}
+
+/// What the Service no longer has a use for goes, unless the client has just written it; the health port stays while it is needed.
+pub(super) fn follow_type(new: &mut Value, old: &Value) {
+    let (spec, old_spec) = (at(new, &["spec"]), at(old, &["spec"]));
+    let (is_balanced, has_health_port) = (is_balanced(spec), needs_health_port(spec));
+    let fields = [
+        (HEALTH_PORT, has_health_port),
+        ("externalTrafficPolicy", is_reached_from_outside(spec)),
+        ("allocateLoadBalancerNodePorts", is_balanced),
+        ("loadBalancerClass", is_balanced),
+    ];
+    let spec = child_mut(map_of(new), "spec");
+    for (field, is_used) in fields {
+        if !is_used && spec.get(field) == old_spec.get(field) {
+            spec.remove(field);
+        }
+    }
+    if has_health_port && spec.get(HEALTH_PORT).is_none_or(|port| port == 0) {
+        crate::strategy::keep(spec, old_spec, HEALTH_PORT);
+    }
+    if !is_balanced {
+        child_mut(map_of(new), "status").insert("loadBalancer".to_owned(), json!({}));
+    }
+}
+
+/// An address of a balancer is one that packets come with, unless it says otherwise.
+pub(super) fn default_modes(object: &mut Value) {
+    let points = object.pointer_mut("/status/loadBalancer/ingress").and_then(Value::as_array_mut);
+    let points = points.into_iter().flatten().filter_map(Value::as_object_mut);
+    let has_address = |point: &&mut Map<String, Value>| point.get("ip").is_some_and(|ip| ip != "");
+    for point in points.filter(has_address) {
+        crate::defaults::text(point, "ipMode", "VIP");
+    }
+}
+
+pub(super) fn validate(report: &mut Report, object: &Value, old: Option<&Value>) {
+    let root = Path::Root;
+    let path = root.child("spec");
+    let spec = at(object, &["spec"]);
+    for (index, address) in items(spec, "externalIPs").iter().filter_map(Value::as_str).enumerate()
+    {
+        if let Some(why) = address.parse().ok().and_then(names::special_address) {
+            report.invalid(&path.child("externalIPs").index(index), address, why);
+        }
+    }
+    let policy = text(spec, "externalTrafficPolicy");
+    if !policy.is_empty() && !is_reached_from_outside(spec) {
+        let why = "may only be set for externally-accessible services";
+        report.invalid(&path.child("externalTrafficPolicy"), policy, why);
+    }
+    for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
+        if !spec[field].is_null() && !is_balanced(spec) {
+            report.forbidden(&path.child(field), BALANCED);
+        }
+    }
+    if let Some(class) = spec["loadBalancerClass"].as_str() {
+        report.reasons(&path.child("loadBalancerClass"), class, names::qualified_name(class));
+    }
+    health_port(report, &path.child(HEALTH_PORT), spec, old.map(|old| at(old, &["spec"])));
+    source_ranges(report, object);
+}
+
+fn health_port(report: &mut Report, path: &Path<'_>, spec: &Value, old: Option<&Value>) {
+    let number = |spec| i64_at(spec, &[HEALTH_PORT]).unwrap_or_default();
+    let before = old.filter(|old| needs_health_port(old)).map_or(0, number);
+    if !needs_health_port(spec) {
+        if number(spec) != 0 {
+            let why = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+            report.invalid(path, number(spec), why);
+        }
+    } else if before != 0 && number(spec) != before {
+        report.forbidden(path, "field is immutable");
+    }
+}
+
+fn source_ranges(report: &mut Report, object: &Value) {
+    const RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
+    let root = Path::Root;
+    let spec = at(object, &["spec"]);
+    let mut check = |path: &Path<'_>, ranges: Vec<&str>| {
+        if !ranges.is_empty() && !is_balanced(spec) {
+            report.forbidden(path, BALANCED);
+        }
+        for range in ranges.into_iter().filter(|range| source_range(range).is_none()) {
+            report.invalid(path, range, RANGE);
+        }
+    };
+    let listed = items(spec, "loadBalancerSourceRanges").iter().filter_map(Value::as_str);
+    check(&root.child("spec").child("loadBalancerSourceRanges"), listed.collect());
+    let noted = crate::object::annotation(object, SOURCE_RANGES).filter(|it| !it.trim().is_empty());
+    let noted = noted.into_iter().flat_map(|ranges| ranges.split(','));
+    check(&root.child("metadata").child("annotations").key(SOURCE_RANGES), noted.collect());
+}
+
+pub(super) fn validate_status(report: &mut Report, object: &Value) {
+    let root = Path::Root;
+    let status = root.child("status");
+    let balancer = status.child("loadBalancer");
+    let list = balancer.child("ingress");
+    let points = list_at(object, &["status", "loadBalancer", "ingress"]);
+    if !points.is_empty() && !is_balanced(at(object, &["spec"])) {
+        report.forbidden(&list, "may only be used when `spec.type` is 'LoadBalancer'");
+    }
+    for (index, point) in points.iter().enumerate() {
+        let path = list.index(index);
+        let (address, name) = (text(point, "ip"), text(point, "hostname"));
+        if !address.is_empty() {
+            report.reasons(&path.child("ip"), address, names::ip_address(address));
+        } else if !point["ipMode"].is_null() {
+            report.forbidden(&path.child("ipMode"), "may not be used when `ip` is not set");
+        }
+        report.one_of(&path.child("ipMode"), &point["ipMode"], &["Proxy", "VIP"]);
+        if !name.is_empty() {
+            report.reasons(&path.child("hostname"), name, names::dns_subdomain(name));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(spec: Value) -> Vec<String> {
+        let mut report = Report::default();
+        validate(&mut report, &json!({"spec": spec}), None);
+        report.into_causes().into_iter().map(|cause| cause.field).collect()
+    }
+
+    #[test]
+    fn what_belongs_to_a_balancer_is_refused_without_one() {
+        for (field, value) in [
+            (HEALTH_PORT, json!(30_000)),
+            ("loadBalancerSourceRanges", json!([" 192.0.2.0/24", "::/0"])),
+            ("allocateLoadBalancerNodePorts", json!(false)),
+            ("loadBalancerClass", json!("example.com/ours")),
+        ] {
+            let spec = |kind| json!({"type": kind, "externalTrafficPolicy": "Local", field: value});
+            assert_eq!(refused(spec("NodePort")), [format!("spec.{field}")]);
+            assert_eq!(refused(spec("LoadBalancer")), Vec::<String>::new());
+        }
+        let wrong = json!({"type": "LoadBalancer", "externalIPs": ["127.0.0.1"], "loadBalancerSourceRanges": ["10.0.0.0/33"]});
+        assert_eq!(refused(wrong), ["spec.externalIPs[0]", "spec.loadBalancerSourceRanges"]);
+    }
+
+    #[test]
+    fn the_health_port_stays_while_it_is_needed_and_addresses_go_with_the_type() {
+        let old = json!({
+            "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", HEALTH_PORT: 30_000, "allocateLoadBalancerNodePorts": true},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+        let mut applied = old.clone();
+        map_of(&mut applied["spec"]).remove(HEALTH_PORT);
+        follow_type(&mut applied, &old);
+        assert_eq!(applied, old);
+        applied["spec"]["type"] = json!("ClusterIP");
+        follow_type(&mut applied, &old);
+        assert_eq!(applied, json!({"spec": {"type": "ClusterIP"}, "status": {"loadBalancer": {}}}));
+    }
+}

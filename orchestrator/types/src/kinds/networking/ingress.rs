@@ -1,0 +1,247 @@
+//! Ingress: which Service answers HTTP requests from outside, by their host and path.
+
+use std::net::IpAddr;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::object::{self, list_at, map_of, str_at};
+use crate::resource::{Definition, Rules, Subresource};
+use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names};
+
+/// `ingresses.networking.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ingresses");
+
+/// How the class was named before there was a field for it.
+pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+/// The user and the group of the process that serves Ingresses and Gateways on each node.
+pub const GATEWAY_USER_ID: u32 = 65_480;
+
+/// So many hosts are shown in a table.
+const HOSTS_SHOWN: usize = 3;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        subresources: vec![Subresource::status()],
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "Ingress", Ingress).short(&["ing"])
+    }
+}
+
+/// The class that an Ingress names, in either way.
+#[must_use]
+pub fn class_of(ingress: &Value) -> Option<&str> {
+    let named = str_at(ingress, &["spec", "ingressClassName"]);
+    named.or_else(|| object::annotation(ingress, CLASS_ANNOTATION))
+}
+
+struct Ingress;
+
+impl Rules for Ingress {
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({"loadBalancer": {}}));
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (root, spec) = (Path::Root, &object["spec"]);
+        let path = root.child("spec");
+        if let Some(class) = spec["ingressClassName"].as_str() {
+            report.reasons(&path.child("ingressClassName"), class, names::dns_subdomain(class));
+            let other = object::annotation(object, CLASS_ANNOTATION).filter(|it| *it != class);
+            if let (Some(other), None) = (other, old) {
+                let why = "must match `ingressClassName` when both are specified";
+                report.invalid(&root.child("annotations").child(CLASS_ANNOTATION), other, why);
+            }
+        }
+        if spec["defaultBackend"].is_object() {
+            backend(report, &path.child("defaultBackend"), &spec["defaultBackend"]);
+        } else if items(spec, "rules").is_empty() {
+            let why = "either `defaultBackend` or `rules` must be specified";
+            report.invalid(&path, spec.clone(), why);
+        }
+        for (index, item) in items(spec, "rules").iter().enumerate() {
+            rule(report, &path.child("rules").index(index), item);
+        }
+        for (index, item) in items(spec, "tls").iter().enumerate() {
+            tls(report, &path.child("tls").index(index), item);
+        }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let root = Path::Root;
+        let list = root.child("status.loadBalancer.ingress");
+        for (index, point) in points(object).iter().enumerate() {
+            let path = list.index(index);
+            if let Some(address) = point["ip"].as_str().filter(|it| !it.is_empty()) {
+                report.reasons(&path.child("ip"), address, names::ip_address(address));
+            }
+            if let Some(name) = point["hostname"].as_str().filter(|it| !it.is_empty()) {
+                host(report, &path.child("hostname"), name);
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Class", "The IngressClass whose controller serves it."),
+            string("Hosts", "The hosts that its rules are for."),
+            string("Address", "Where it is served."),
+            string("Ports", "The ports on which it is served."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let hosts = items(&object["spec"], "rules").iter().map(|rule| text(rule, "host"));
+        let hosts: Vec<&str> = hosts.filter(|host| !host.is_empty()).collect();
+        let hosts = match hosts.len() {
+            0 => "*".to_owned(),
+            1..=HOSTS_SHOWN => hosts.join(","),
+            all => format!("{} + {} more...", hosts[..HOSTS_SHOWN].join(","), all - HOSTS_SHOWN),
+        };
+        let addresses = points(object).iter();
+        let addresses = addresses.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str()));
+        let addresses = addresses.collect::<Vec<_>>().join(",");
+        let ports = if items(&object["spec"], "tls").is_empty() { "80" } else { "80, 443" };
+        let class = table::text(object, &["spec", "ingressClassName"], "<none>");
+        let age = since_creation(object, now);
+        vec![name(object), class, hosts.into(), addresses.into(), ports.into(), age]
+    }
+}
+
+fn points(ingress: &Value) -> &[Value] {
+    list_at(ingress, &["status", "loadBalancer", "ingress"])
+}
+
+fn host(report: &mut Report, path: &Path<'_>, name: &str) {
+    if name.parse::<IpAddr>().is_ok() {
+        report.invalid(path, name, "must be a DNS name, not an IP address");
+    } else {
+        report.reasons(path, name, names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name)));
+    }
+}
+
+fn tls(report: &mut Report, path: &Path<'_>, tls: &Value) {
+    for (index, name) in items(tls, "hosts").iter().enumerate() {
+        host(report, &path.child("hosts").index(index), name.as_str().unwrap_or_default());
+    }
+    let secret = text(tls, "secretName");
+    if !secret.is_empty() {
+        report.reasons(&path.child("secretName"), secret, names::dns_subdomain(secret));
+    }
+}
+
+fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    if !text(rule, "host").is_empty() {
+        host(report, &path.child("host"), text(rule, "host"));
+    }
+    let (list, paths) = (path.child("http.paths"), items(&rule["http"], "paths"));
+    if rule["http"].is_object() && paths.is_empty() {
+        report.required(&list, "");
+    }
+    for (index, item) in paths.iter().enumerate() {
+        let path = list.index(index);
+        http_path(report, &path, item);
+        backend(report, &path.child("backend"), &item["backend"]);
+    }
+}
+
+fn http_path(report: &mut Report, path: &Path<'_>, item: &Value) {
+    let Some(kind) = item["pathType"].as_str() else {
+        return report.required(&path.child("pathType"), "pathType must be specified");
+    };
+    let kinds = ["Exact", "ImplementationSpecific", "Prefix"];
+    report.one_of(&path.child("pathType"), &item["pathType"], &kinds);
+    let (field, value, is_free) = (path.child("path"), text(item, "path"), kind == kinds[1]);
+    if !(value.starts_with('/') || is_free && value.is_empty()) {
+        report.invalid(&field, value, "must be an absolute path");
+    }
+    if is_free {
+        return;
+    }
+    for part in ["//", "/./", "/../", "%2f", "%2F"].iter().filter(|it| value.contains(**it)) {
+        report.invalid(&field, value, &format!("must not contain '{part}'"));
+    }
+    for end in ["/..", "/."].iter().filter(|it| value.ends_with(**it)) {
+        report.invalid(&field, value, &format!("cannot end with '{end}'"));
+    }
+}
+
+fn backend(report: &mut Report, path: &Path<'_>, backend: &Value) {
+    let (service, resource) = (&backend["service"], &backend["resource"]);
+    match (service.is_object(), resource.is_object()) {
+        (true, true) => report.invalid(path, "", "cannot set both resource and service backends"),
+        (false, false) => report.invalid(path, "", "resource or service backend is required"),
+        (false, true) => reference(report, &path.child("resource"), resource),
+        (true, false) => service_port(report, path, service),
+    }
+}
+
+fn service_port(report: &mut Report, path: &Path<'_>, service: &Value) {
+    match text(service, "name") {
+        "" => report.required(&path.child("service.name"), ""),
+        name => report.reasons(&path.child("service.name"), name, names::dns_label(name)),
+    }
+    let port = &service["port"];
+    match (text(port, "name"), port["number"].as_i64().unwrap_or_default()) {
+        ("", 0) => report.required(path, "port name or number is required"),
+        ("", number) => {
+            for why in names::port_number(number) {
+                report.invalid(&path.child("service.port.number"), number, &why);
+            }
+        }
+        (name, 0) => report.reasons(&path.child("service.port.name"), name, names::port_name(name)),
+        _ => report.invalid(path, "", "cannot set both port name & port number"),
+    }
+}
+
+/// An object of any kind, by `apiGroup`, `kind` and `name`.
+pub(super) fn reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
+    if let Some(group) = reference["apiGroup"].as_str() {
+        report.reasons(&path.child("apiGroup"), group, names::dns_subdomain(group));
+    }
+    for field in ["kind", "name"] {
+        match text(reference, field) {
+            "" => report.required(&path.child(field), ""),
+            value => report.reasons(&path.child(field), value, names::path_segment(value)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::validation;
+
+    fn ingress(host: &str, path: Value) -> Value {
+        let rules = json!([{"host": host, "http": {"paths": [path]}}]);
+        json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": {"rules": rules}})
+    }
+
+    fn path(kind: &str, path: &str, port: Value) -> Value {
+        json!({"pathType": kind, "path": path, "backend": {"service": {"name": "web", "port": port}}})
+    }
+
+    #[test]
+    fn an_ingress_that_cannot_be_served_is_refused_by_its_field() {
+        let refused = |object: Value| -> Vec<String> {
+            let causes = validation::create(&definition(), &object);
+            causes.into_iter().map(|cause| cause.field).collect()
+        };
+        let (port, first) = (json!({"number": 80}), "spec.rules[0].http.paths[0]");
+        assert!(refused(ingress("*.example.org", path("Prefix", "/a", port.clone()))).is_empty());
+        for (host, path, field) in [
+            ("10.0.0.1", path("Prefix", "/", port.clone()), "spec.rules[0].host".to_owned()),
+            ("a.*.org", path("Prefix", "/", port.clone()), "spec.rules[0].host".to_owned()),
+            ("", path("Exact", "/a/../b", port.clone()), format!("{first}.path")),
+            ("", path("Exact", "a", port.clone()), format!("{first}.path")),
+            ("", path("Glob", "/", port.clone()), format!("{first}.pathType")),
+            ("", path("Exact", "/", json!({})), format!("{first}.backend")),
+        ] {
+            assert_eq!(refused(ingress(host, path)), [field]);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! IngressClass: which controller serves the Ingresses that name it.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::defaults::text as text_or;
+use crate::object::{self, str_at};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, text};
+use crate::{GroupResource, names};
+
+/// `ingressclasses.networking.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ingressclasses");
+
+/// `"true"` on the class of Ingresses that name none.
+pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+
+const CONTROLLER_BYTES_MAX: usize = 250;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "IngressClass", IngressClass)
+    }
+}
+
+/// Of the classes that say that they are the default, the newest.
+pub fn default_among<'a>(classes: impl IntoIterator<Item = &'a Value>) -> Option<&'a Value> {
+    let says_so = |class: &&Value| object::annotation(class, DEFAULT_ANNOTATION) == Some("true");
+    let age = |class: &&'a Value| {
+        (std::cmp::Reverse(object::creation_timestamp(class)), object::name(class))
+    };
+    classes.into_iter().filter(says_so).min_by_key(age)
+}
+
+struct IngressClass;
+
+impl Rules for IngressClass {
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(Value::Object(parameters)) = object.pointer_mut("/spec/parameters") {
+            text_or(parameters, "scope", "Cluster");
+        }
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (root, spec) = (Path::Root, &object["spec"]);
+        let path = root.child("spec");
+        let (field, controller) = (path.child("controller"), text(spec, "controller"));
+        let is_path = |(domain, path): (&str, &str)| {
+            names::dns_subdomain(domain).is_empty() && !path.is_empty()
+        };
+        if let Some(old) = old {
+            report.immutable(&field, &spec["controller"], &old["spec"]["controller"]);
+        } else if controller.is_empty() {
+            report.required(&field, "");
+        } else if controller.len() > CONTROLLER_BYTES_MAX {
+            report.too_long(&field, "may not be more than 250 bytes");
+        } else if !controller.split_once('/').is_some_and(is_path) {
+            let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
+            report.invalid(&field, controller, why);
+        }
+        if spec["parameters"].is_object() {
+            parameters(report, &path.child("parameters"), &spec["parameters"]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        let controller = string("Controller", "Who serves Ingresses of this class.");
+        vec![NAME, controller, string("Parameters", "What configures the controller."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let part = |field| str_at(object, &["spec", "parameters", field]);
+        let parameters = match (part("kind"), part("apiGroup"), part("name")) {
+            (Some(kind), Some(group), Some(name)) => format!("{kind}.{group}/{name}"),
+            (Some(kind), None, Some(name)) => format!("{kind}/{name}"),
+            _ => "<none>".to_owned(),
+        };
+        let controller = table::text(object, &["spec", "controller"], "");
+        vec![name(object), controller, parameters.into(), since_creation(object, now)]
+    }
+}
+
+fn parameters(report: &mut Report, path: &Path<'_>, parameters: &Value) {
+    super::ingress::reference(report, path, parameters);
+    report.one_of(&path.child("scope"), &parameters["scope"], &["Cluster", "Namespace"]);
+    let field = path.child("namespace");
+    match (text(parameters, "scope"), parameters["namespace"].as_str()) {
+        ("Namespace", None) => report.required(&field, "`parameters.scope` is set to 'Namespace'"),
+        ("Namespace", Some(name)) => report.reasons(&field, name, names::dns_label(name)),
+        ("Cluster", Some(_)) => report.forbidden(&field, "`parameters.scope` is set to 'Cluster'"),
+        _ => {}
+    }
+}

@@ -1,0 +1,107 @@
+//! CSIDriver: how the cluster is to deal with a driver.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::defaults::{absent, text as text_or};
+use crate::object::{bool_at, child_mut, map_of};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{AGE, Column, NAME, UNSET, name, or_none, since_creation, string};
+use crate::validation::token::seconds;
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names};
+
+/// `csidrivers.storage.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csidrivers");
+
+const MODES: &str = "volumeLifecycleModes";
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        returns_deleted: true,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "CSIDriver", Driver)
+    }
+}
+
+struct Driver;
+
+impl Rules for Driver {
+    fn set_defaults(&self, object: &mut Value) {
+        let spec = child_mut(map_of(object), "spec");
+        absent(spec, "attachRequired", true);
+        for field in ["podInfoOnMount", "requiresRepublish", "seLinuxMount", "storageCapacity"] {
+            absent(spec, field, false);
+        }
+        text_or(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+        if spec.get(MODES).and_then(Value::as_array).is_none_or(Vec::is_empty) {
+            spec.insert(MODES.to_owned(), json!(["Persistent"]));
+        }
+    }
+
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        name_reasons(name)
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let policies = ["File", "None", "ReadWriteOnceWithFSType"];
+        report.one_of(&path.child("fsGroupPolicy"), &spec["fsGroupPolicy"], &policies);
+        for mode in items(spec, MODES) {
+            report.one_of(&path.child(MODES), mode, &["Ephemeral", "Persistent"]);
+        }
+        let (list, requests) = (path.child("tokenRequests"), items(spec, "tokenRequests"));
+        for (index, request) in requests.iter().enumerate() {
+            let (path, audience) = (list.index(index), text(request, "audience"));
+            seconds(report, &path.child("expirationSeconds"), &request["expirationSeconds"]);
+            if requests.iter().take(index).any(|it| text(it, "audience") == audience) {
+                report.duplicate(&path.child("audience"), audience);
+            }
+        }
+        let Some(old) = old else { return };
+        for field in ["attachRequired", MODES] {
+            report.immutable(&path.child(field), &spec[field], &old["spec"][field]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            Column::new("boolean", "AttachRequired", "Whether its volumes are attached first."),
+            Column::new("boolean", "PodInfoOnMount", "Whether it is told of the pod."),
+            Column::new("boolean", "StorageCapacity", "Whether it tells how much room it has."),
+            string("TokenRequests", "For whom it gets tokens of the pod."),
+            Column::new("boolean", "RequiresRepublish", "Whether it is asked again and again."),
+            string("Modes", "Whether it serves claims, or volumes within pods."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let spec = &object["spec"];
+        let flag = |field| Value::from(bool_at(spec, &[field]));
+        let audiences: Vec<_> =
+            items(spec, "tokenRequests").iter().map(|it| text(it, "audience")).collect();
+        let modes: Vec<_> = items(spec, MODES).iter().filter_map(Value::as_str).collect();
+        vec![
+            name(object),
+            flag("attachRequired"),
+            flag("podInfoOnMount"),
+            flag("storageCapacity"),
+            if audiences.is_empty() { UNSET.into() } else { audiences.join(",").into() },
+            flag("requiresRepublish"),
+            or_none(&modes.join(",")).into(),
+            since_creation(object, now),
+        ]
+    }
+}
+
+/// The reasons why a text cannot be the name of a driver (CSI, `GetPluginInfo`).
+pub(crate) fn name_reasons(name: &str) -> Vec<String> {
+    let mut reasons = names::dns_subdomain(&name.to_lowercase());
+    if name.len() > names::LABEL_BYTES {
+        reasons.push(format!("must be no more than {} characters", names::LABEL_BYTES));
+    }
+    reasons
+}

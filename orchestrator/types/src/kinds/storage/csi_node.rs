@@ -1,0 +1,81 @@
+//! CSINode: the drivers that a node has, and what they call it.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::csi_driver;
+use crate::object::{child_mut, map_of};
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::schema::{Mark, by};
+use crate::table::{AGE, Column, NAME, integer, name, since_creation};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names};
+
+/// `csinodes.storage.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csinodes");
+
+const MERGE: &[Mark] =
+    &[("CSINodeSpec", "drivers", by("name")), ("CSINodeStatus", "storageHealth", by("name"))];
+/// CSI, `NodeGetInfo`.
+const NODE_ID_BYTES_MAX: usize = 256;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        returns_deleted: true,
+        merge_marks: MERGE,
+        ..Definition::new(RESOURCE, "CSINode", Drivers)
+    }
+}
+
+struct Drivers;
+
+impl Rules for Drivers {
+    fn set_defaults(&self, object: &mut Value) {
+        child_mut(map_of(object), "spec");
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).remove("status");
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let spec = Path::Root.child("spec");
+        let (list, drivers) = (spec.child("drivers"), items(&object["spec"], "drivers"));
+        let before = old.map(|old| items(&old["spec"], "drivers")).unwrap_or_default();
+        for (index, driver) in drivers.iter().enumerate() {
+            let path = list.index(index);
+            one(report, &path, driver);
+            let is_same = |other: &&Value| other["name"] == driver["name"];
+            if drivers.iter().take(index).any(|other| is_same(&other)) {
+                report.duplicate(&path.child("name"), text(driver, "name"));
+            }
+            // Attachments were made under this id.
+            if let Some(before) = before.iter().find(is_same) {
+                report.immutable(&path.child("nodeID"), &driver["nodeID"], &before["nodeID"]);
+            }
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, integer("Drivers", "How many it has."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let drivers = items(&object["spec"], "drivers").len();
+        vec![name(object), drivers.into(), since_creation(object, now)]
+    }
+}
+
+fn one(report: &mut Report, path: &Path<'_>, driver: &Value) {
+    report.name(&path.child("name"), &driver["name"], csi_driver::name_reasons);
+    report.name(&path.child("nodeID"), &driver["nodeID"], |id| {
+        let reason = || format!("must be {NODE_ID_BYTES_MAX} characters or less");
+        Vec::from_iter((id.len() > NODE_ID_BYTES_MAX).then(reason))
+    });
+    report.not_negative(&path.child("allocatable").child("count"), &driver["allocatable"]["count"]);
+    for (index, key) in items(driver, "topologyKeys").iter().enumerate() {
+        report.name(&path.child("topologyKeys").index(index), key, names::qualified_name);
+    }
+}

@@ -1,0 +1,55 @@
+//! CSIStorageCapacity: how much room a driver has left for a class, on some nodes.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::kinds::core::persistent_volume_claim::not_negative;
+use crate::resource::{Definition, Rules};
+use crate::table::{Column, NAME, UNSET, name, string, text};
+use crate::validation::selector::label_selector;
+use crate::validation::{Path, Report};
+use crate::{GroupResource, names};
+
+/// `csistoragecapacities.storage.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csistoragecapacities");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition::new(RESOURCE, "CSIStorageCapacity", Capacity)
+}
+
+struct Capacity;
+
+impl Rules for Capacity {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let root = Path::Root;
+        report.name(
+            &root.child("storageClassName"),
+            &object["storageClassName"],
+            names::dns_subdomain,
+        );
+        label_selector(report, &root.child("nodeTopology"), &object["nodeTopology"]);
+        for field in ["capacity", "maximumVolumeSize"] {
+            not_negative(report, &root.child(field), &object[field]);
+        }
+        let Some(old) = old else { return };
+        for field in ["nodeTopology", "storageClassName"] {
+            report.immutable(&root.child(field), &object[field], &old[field]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("StorageClassName", "For what it is."),
+            string("Capacity", "How much is left."),
+        ]
+    }
+
+    fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
+        vec![
+            name(object),
+            text(object, &["storageClassName"], ""),
+            text(object, &["capacity"], UNSET),
+        ]
+    }
+}

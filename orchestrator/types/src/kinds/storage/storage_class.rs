@@ -1,0 +1,107 @@
+//! StorageClass: a sort of volumes, and who makes them.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::defaults::text as text_or;
+use crate::object::{self, bool_at, map_of};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{self, AGE, Column, NAME, since_creation, string};
+use crate::validation::{Path, Report, entries, items};
+use crate::{GroupResource, names, storage};
+
+/// `storageclasses.storage.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "storageclasses");
+
+/// Kubernetes' limits for what a driver is given.
+const PARAMETERS_MAX: usize = 512;
+const PARAMETERS_BYTES_MAX: usize = 256 << 10;
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        returns_deleted: true,
+        ..Definition::new(RESOURCE, "StorageClass", StorageClass).short(&["sc"])
+    }
+}
+
+struct StorageClass;
+
+impl Rules for StorageClass {
+    fn set_defaults(&self, object: &mut Value) {
+        text_or(map_of(object), "reclaimPolicy", "Delete");
+        text_or(map_of(object), "volumeBindingMode", "Immediate");
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let root = Path::Root;
+        let lower = |name: &str| names::qualified_name(&name.to_lowercase());
+        report.name(&root.child("provisioner"), &object["provisioner"], lower);
+        parameters(report, object);
+        report.one_of(
+            &root.child("reclaimPolicy"),
+            &object["reclaimPolicy"],
+            &["Delete", "Retain"],
+        );
+        let modes = ["Immediate", "WaitForFirstConsumer"];
+        report.one_of(&root.child("volumeBindingMode"), &object["volumeBindingMode"], &modes);
+        for (index, term) in items(object, "allowedTopologies").iter().enumerate() {
+            topology(report, &root.child("allowedTopologies").index(index), term);
+        }
+        let Some(old) = old else { return };
+        for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
+            report.immutable(&root.child(field), &object[field], &old[field]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Provisioner", "Who makes its volumes."),
+            string("ReclaimPolicy", "What becomes of them when their claims are gone."),
+            string("VolumeBindingMode", "Whether a claim waits for its first pod."),
+            Column::new("boolean", "AllowVolumeExpansion", "Whether claims may grow."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let mark = if storage::is_default(object) { " (default)" } else { "" };
+        vec![
+            format!("{}{mark}", object::name(object)).into(),
+            table::text(object, &["provisioner"], ""),
+            table::text(object, &["reclaimPolicy"], ""),
+            table::text(object, &["volumeBindingMode"], ""),
+            bool_at(object, &["allowVolumeExpansion"]).into(),
+            since_creation(object, now),
+        ]
+    }
+}
+
+/// What a class of either kind gives to its driver.
+pub(super) fn parameters(report: &mut Report, class: &Value) {
+    let path = Path::Root.child("parameters");
+    let all = || entries(class, "parameters");
+    if all().count() > PARAMETERS_MAX {
+        report.too_many(&path, all().count(), PARAMETERS_MAX);
+    }
+    if all().any(|(key, _)| key.is_empty()) {
+        report.invalid(&path, "", "field can not be empty.");
+    }
+    let bytes: usize =
+        all().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
+    if bytes > PARAMETERS_BYTES_MAX {
+        report.too_long(&path, &format!("may not be more than {PARAMETERS_BYTES_MAX} bytes"));
+    }
+}
+
+fn topology(report: &mut Report, path: &Path<'_>, term: &Value) {
+    let list = path.child("matchLabelExpressions");
+    for (index, expression) in items(term, "matchLabelExpressions").iter().enumerate() {
+        let path = list.index(index);
+        report.name(&path.child("key"), &expression["key"], names::qualified_name);
+        if items(expression, "values").is_empty() {
+            report.required(&path.child("values"), "");
+        }
+    }
+}

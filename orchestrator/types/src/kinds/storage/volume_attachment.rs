@@ -1,0 +1,74 @@
+//! VolumeAttachment: the wish that a driver brings a volume to a node, and whether it has.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::csi_driver;
+use crate::defaults::absent;
+use crate::object::{bool_at, child_mut, map_of};
+use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::validation::{Path, Report};
+use crate::{GroupResource, names};
+
+/// `volumeattachments.storage.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattachments");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        returns_deleted: true,
+        ..Definition::new(RESOURCE, "VolumeAttachment", Attachment)
+    }
+}
+
+struct Attachment;
+
+impl Rules for Attachment {
+    fn prepare_create(&self, object: &mut Value) {
+        map_of(object).insert("status".to_owned(), json!({"attached": false}));
+    }
+
+    fn prepare_part(&self, _: &str, new: &mut Value, _: &Value) {
+        absent(child_mut(map_of(new), "status"), "attached", false);
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        if let Some(old) = old {
+            return report.immutable(&path, spec, &old["spec"]);
+        }
+        report.name(&path.child("attacher"), &spec["attacher"], csi_driver::name_reasons);
+        report.name(&path.child("nodeName"), &spec["nodeName"], names::dns_subdomain);
+        let (path, source) = (path.child("source"), &spec["source"]);
+        if source["inlineVolumeSpec"].is_null() {
+            let volume = &source["persistentVolumeName"];
+            report.name(&path.child("persistentVolumeName"), volume, names::dns_subdomain);
+        } else {
+            report.not_yet(&path.child("inlineVolumeSpec"));
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Attacher", "The driver."),
+            string("PV", "The volume."),
+            string("Node", "Where it is wanted."),
+            Column::new("boolean", "Attached", "Whether it is there."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        vec![
+            name(object),
+            text(object, &["spec", "attacher"], ""),
+            text(object, &["spec", "source", "persistentVolumeName"], ""),
+            text(object, &["spec", "nodeName"], ""),
+            bool_at(object, &["status", "attached"]).into(),
+            since_creation(object, now),
+        ]
+    }
+}

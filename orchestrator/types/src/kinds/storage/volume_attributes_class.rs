@@ -1,0 +1,51 @@
+//! VolumeAttributesClass: what a driver can change of a volume that is in use, such as its speed.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::{csi_driver, storage_class};
+use crate::resource::{Definition, Rules, Scope};
+use crate::storage::ATTRIBUTES_PROTECTION;
+use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::validation::{Path, Report, entries};
+use crate::{GroupResource, object};
+
+/// `volumeattributesclasses.storage.k8s.io`
+pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattributesclasses");
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        returns_deleted: true,
+        ..Definition::new(RESOURCE, "VolumeAttributesClass", AttributesClass).short(&["vac"])
+    }
+}
+
+struct AttributesClass;
+
+impl Rules for AttributesClass {
+    fn prepare_create(&self, object: &mut Value) {
+        object::add_finalizer(object, ATTRIBUTES_PROTECTION);
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let root = Path::Root;
+        report.name(&root.child("driverName"), &object["driverName"], csi_driver::name_reasons);
+        if entries(object, "parameters").next().is_none() {
+            report.required(&root.child("parameters"), "must contain at least one key/value pair");
+        }
+        storage_class::parameters(report, object);
+        let Some(old) = old else { return };
+        for field in ["driverName", "parameters"] {
+            report.immutable(&root.child(field), &object[field], &old[field]);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("DriverName", "Who understands its parameters."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        vec![name(object), text(object, &["driverName"], ""), since_creation(object, now)]
+    }
+}

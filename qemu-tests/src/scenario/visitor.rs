@@ -1,0 +1,136 @@
+//! Somebody outside who asks the gateway for `shop.example.org` over TLS, again and again on one connection; and the shop.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddrV4, TcpStream};
+
+use anyhow::{Context as _, ensure};
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use serde_json::json;
+
+use super::{PATIENCE, Rig};
+
+const HOST: &str = "shop.example.org";
+
+/// In the namespace `gateway`: an Ingress whose pod, on n2, answers `first`; and `inspector`, which sees and may end n2's processes.
+pub const SHOP: &str = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: gateway}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: shop, namespace: gateway}
+spec:
+  selector: {matchLabels: {app: shop}}
+  template:
+    metadata: {labels: {app: shop}}
+    spec:
+      nodeName: n2
+      terminationGracePeriodSeconds: 1
+      containers:
+      - name: web
+        image: busybox
+        imagePullPolicy: IfNotPresent
+        command: [sh, -c, 'mkdir -p /www && echo $WORD > /www/index.html && exec httpd -f -h /www']
+        env: [{name: WORD, value: first}]
+        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1, failureThreshold: 30}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: inspector, namespace: gateway}
+spec:
+  nodeName: n2
+  hostPID: true
+  terminationGracePeriodSeconds: 1
+  containers:
+  - {name: shell, image: busybox, imagePullPolicy: IfNotPresent, command: [sleep, '1000000'], securityContext: {privileged: true}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: shop, namespace: gateway}
+spec: {selector: {app: shop}, ports: [{port: 80}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: shop, namespace: gateway}
+spec:
+  tls: [{hosts: [shop.example.org], secretName: shop}]
+  rules:
+  - host: shop.example.org
+    http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: shop, port: {number: 80}}}}]}
+";
+
+/// See the module.
+pub struct Visitor(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+
+impl Rig {
+    /// Gives the [`SHOP`] a new certificate.
+    ///
+    /// # Errors
+    /// kubectl's own words.
+    pub fn certify_shop(&self) -> anyhow::Result<CertificateDer<'static>> {
+        let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
+        let secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "shop", "namespace": "gateway"},
+            "stringData": {"tls.crt": made.cert.pem(), "tls.key": made.signing_key.serialize_pem()},
+        });
+        self.apply(&secret.to_string())?;
+        Ok(made.cert.der().clone())
+    }
+
+    /// Runs a script beside n2's processes, in which `$gateway` is the number of that one, if it runs.
+    ///
+    /// # Errors
+    /// The script, or kubectl, failed.
+    pub fn inspect(&self, script: &str) -> anyhow::Result<String> {
+        let find = "gateway=$(grep -ls '^Uid:.65480' /proc/[0-9]*/status | cut -d/ -f3)";
+        let script = format!("{find}; {script}");
+        self.kubectl.run(&["-n", "gateway", "exec", "inspector", "--", "sh", "-c", &script])
+    }
+
+    /// Waits until a machine shows this certificate, and the shop answers there.
+    ///
+    /// # Errors
+    /// It does not, within [`PATIENCE`].
+    pub fn visit(
+        &mut self,
+        machine: u16,
+        shown: &CertificateDer<'static>,
+    ) -> anyhow::Result<Visitor> {
+        let inside = SocketAddrV4::new(self.cluster.address(machine), 443);
+        let outside = self.cluster.switch().forward(0, inside)?;
+        let mut roots = RootCertStore::empty();
+        roots.add(shown.clone())?;
+        let config =
+            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        let config = std::sync::Arc::new(config.with_no_client_auth());
+        self.until("the shop, with its certificate", |_| {
+            let stream = TcpStream::connect(outside)?;
+            stream.set_read_timeout(Some(PATIENCE))?;
+            let tls = ClientConnection::new(config.clone(), HOST.try_into()?)?;
+            let mut visitor = Visitor(BufReader::new(StreamOwned::new(tls, stream)));
+            visitor.ask().map(|_| Some(visitor))
+        })
+    }
+}
+
+impl Visitor {
+    /// What the shop says.
+    ///
+    /// # Errors
+    /// The connection has ended, or the answer is not 200.
+    pub fn ask(&mut self) -> anyhow::Result<String> {
+        self.0.get_mut().write_all(format!("GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n").as_bytes())?;
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            ensure!(self.0.read_line(&mut head)? > 0, "the connection has ended");
+        }
+        ensure!(head.starts_with("HTTP/1.1 200 "), "the gateway says {head}");
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = vec![0; length.context("no length")?.parse()?];
+        self.0.read_exact(&mut body)?;
+        Ok(String::from_utf8(body)?.trim().to_owned())
+    }
+}

@@ -1,0 +1,35 @@
+//! Stories: claims that take too long for the gate, each with machines of its own. A campaign's program tells those that its
+//! arguments name, or all.
+
+use std::time::Instant;
+
+use anyhow::ensure;
+
+/// A name, and what boots the machines, shows the claim and prints its figures.
+pub type Story = (&'static str, fn() -> anyhow::Result<()>);
+
+/// Tells the stories whose names have one of the program's arguments; all without any. One that fails keeps no other from being told.
+///
+/// # Errors
+/// An argument names none, or some have failed; why is printed.
+pub fn tell(subjects: &[&[Story]]) -> anyhow::Result<()> {
+    let (stories, wanted): (_, Vec<String>) =
+        (subjects.concat(), std::env::args().skip(1).collect());
+    let names: Vec<&str> = stories.iter().map(|(name, _)| *name).collect();
+    for text in &wanted {
+        ensure!(names.iter().any(|name| name.contains(text)), "{text:?} is none of {names:?}");
+    }
+    let mut failed = Vec::new();
+    for (name, story) in stories {
+        if wanted.is_empty() || wanted.iter().any(|text| name.contains(text)) {
+            let begun = Instant::now();
+            if let Err(error) = story() {
+                println!("FAILED {error:#}");
+                failed.push(name);
+            }
+            println!("{name}: {:.0}s", begun.elapsed().as_secs_f64());
+        }
+    }
+    ensure!(failed.is_empty(), "these do not hold: {failed:?}");
+    Ok(())
+}

@@ -1,0 +1,127 @@
+//! On which subnets a rig's machines are. The LAN is 10.77.0.0/24, further subnets are 10.77.1.0/24 and so on, and a machine has
+//! the same last number on any of them. What is between them is [`podium_switch::router`].
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::str::FromStr;
+
+use anyhow::ensure;
+use podium_init::config::document::Document;
+use podium_switch::Routing;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::machine_address;
+use crate::links::{machine_name, parse_machine};
+
+/// How machines are connected; by default all to the LAN, with IPv4 alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Wiring {
+    /// Those beside the LAN, which has all other machines.
+    pub subnets: Vec<Subnet>,
+    /// Whether the router advertises a prefix of IPv6 on each subnet that is not behind NAT.
+    pub ipv6: bool,
+}
+
+/// Machines that share a wire. Written as their names, with commas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Subnet {
+    /// From 0.
+    pub machines: Vec<u16>,
+    /// Whether the router translates their addresses, and lets only answers in.
+    pub nat: bool,
+}
+
+impl Wiring {
+    /// The first address of a machine.
+    #[must_use]
+    pub fn address(&self, machine: u16) -> Ipv4Addr {
+        let [a, b, lan, last] = machine_address(machine).octets();
+        Ipv4Addr::new(a, b, self.subnet_of(machine).map_or(lan, |(number, _)| number), last)
+    }
+
+    /// Refuses what cannot be wired for so many machines.
+    pub(crate) fn check(&self, machines: u16) -> anyhow::Result<()> {
+        let mut wired = BTreeSet::new();
+        for machine in self.subnets.iter().flat_map(|subnet| &subnet.machines) {
+            let name = machine_name(*machine);
+            ensure!(
+                *machine < machines,
+                "there is no {name}: this cluster has {machines} machines"
+            );
+            ensure!(wired.insert(machine), "{name} is on two subnets");
+        }
+        Ok(())
+    }
+
+    pub(crate) fn routing(&self) -> Routing {
+        let translated = (1..).zip(&self.subnets).filter(|(_, subnet)| subnet.nat);
+        Routing { ipv6: self.ipv6, translated: translated.map(|(number, _)| number).collect() }
+    }
+
+    /// Whom the config has to name, because calls to everybody end at a router.
+    pub(crate) fn peers(&self, machines: u16) -> Vec<String> {
+        let named = (0..machines).filter(|it| !self.subnets.is_empty() && !self.hides(*it));
+        named.map(|it| self.address(it).to_string()).collect()
+    }
+
+    /// Has the config of a machine behind NAT say so: it forms no cluster, and nobody is to call it.
+    pub(crate) fn adjust(&self, machine: u16, config: &mut Document) {
+        if self.hides(machine) {
+            config.cluster.expect = Some(0);
+            let labels = &mut config.machine.get_or_insert_default().labels;
+            labels.insert("podium.dev/behind-nat".to_owned(), "true".to_owned());
+        }
+    }
+
+    /// Whether a machine is behind NAT.
+    pub(crate) fn hides(&self, machine: u16) -> bool {
+        self.subnet_of(machine).is_some_and(|(_, subnet)| subnet.nat)
+    }
+
+    fn subnet_of(&self, machine: u16) -> Option<(u8, &Subnet)> {
+        (1..=u8::MAX).zip(&self.subnets).find(|(_, subnet)| subnet.machines.contains(&machine))
+    }
+}
+
+impl FromStr for Subnet {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let machines = text.split(',').map(parse_machine).collect::<anyhow::Result<_>>()?;
+        Ok(Self { machines, nat: false })
+    }
+}
+
+impl fmt::Display for Subnet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<String> = self.machines.iter().copied().map(machine_name).collect();
+        f.write_str(&names.join(","))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wiring(open: &str, hidden: &str) -> Wiring {
+        let hidden = Subnet { nat: true, ..hidden.parse().expect("names") };
+        Wiring { subnets: vec![open.parse().expect("names"), hidden], ipv6: false }
+    }
+
+    #[test]
+    fn the_config_names_who_can_be_called() {
+        let peers = wiring("n2,n3", "n4").peers(4);
+        assert_eq!(peers, ["10.77.0.10", "10.77.1.11", "10.77.1.12"]);
+        assert!(Wiring::default().peers(4).is_empty());
+    }
+
+    #[test]
+    fn a_machine_is_there_and_on_one_subnet() {
+        let refusal = |wiring: Wiring| wiring.check(3).expect_err("refused").to_string();
+        assert_eq!(refusal(wiring("n2", "n2")), "n2 is on two subnets");
+        assert_eq!(refusal(wiring("n2", "n4")), "there is no n4: this cluster has 3 machines");
+    }
+}

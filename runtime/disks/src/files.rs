@@ -1,0 +1,275 @@
+//! The files of volumes and snapshots: made, grown and erased.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use podium_init::ext4::{self, VOLUMES};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::copy::{self, Piece};
+use crate::disk::{Disk, Form, Found, is_mounted};
+use crate::error::{DiskError, check_name, failed, unless_gone};
+use crate::loop_device::LoopDevice;
+use crate::turns::Turns;
+
+const MIB: u64 = 1 << 20;
+/// On a disk that is not STATE.
+const FOLDER: &str = "podium-volumes";
+
+/// Where things are on this machine.
+#[derive(Debug, Clone)]
+pub struct Layout {
+    /// For the files on STATE, and the mounts of all. The folder above it exists.
+    pub state: PathBuf,
+    /// Has the other disks mounted by their names. Files are found on all of them.
+    pub others: PathBuf,
+    /// Those on which new files are made; if there are none, STATE.
+    pub given: Vec<String>,
+    /// Has the templates of [`VOLUMES`].
+    pub templates: PathBuf,
+}
+
+/// A file that is to be there.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Order<'a> {
+    /// Letters, digits and hyphens.
+    pub name: &'a str,
+    /// At least; it is made of whole MiB, and no smaller than its source or the smallest file system.
+    pub bytes: u64,
+    /// A device, and no file system.
+    pub block: bool,
+    /// A copy that is only read.
+    pub snapshot: bool,
+    /// Empty: the disk with most room.
+    pub disk: &'a str,
+    /// What it is a copy of; empty for none.
+    pub source: &'a str,
+}
+
+/// The disks of a machine, with the volumes on them. There is one of these on it.
+#[derive(Debug)]
+pub struct Disks {
+    pub(crate) layout: Layout,
+    pub(crate) turns: Turns,
+    /// Held from looking what is left until it is taken.
+    taking: Mutex<()>,
+}
+
+impl Disks {
+    /// Touches nothing.
+    #[must_use]
+    pub fn new(layout: Layout) -> Self {
+        Self { layout, turns: Turns::default(), taking: Mutex::default() }
+    }
+
+    /// What new volumes can have of each disk that is given to them, by its name. One that cannot be measured is left out.
+    #[must_use]
+    pub fn room(&self) -> Vec<(String, u64)> {
+        self.given().filter_map(|disk| Some((disk.name.clone(), disk.room_bytes().ok()?))).collect()
+    }
+
+    /// How large a file is; `None` if no disk has it.
+    ///
+    /// # Errors
+    /// A disk cannot be read.
+    pub fn size(&self, name: &str) -> Result<Option<u64>, DiskError> {
+        Ok(self.find(name)?.map(|found| found.bytes))
+    }
+
+    /// Makes a file unless it is there, and gives its size. A source that is mounted is frozen while it is read.
+    ///
+    /// # Errors
+    /// [`DiskError`]; nothing is left of the file then. [`DiskError::InUse`] for a source that is an open device: nothing would
+    /// hold its writers.
+    pub fn make(&self, order: &Order<'_>) -> Result<u64, DiskError> {
+        let _turn = self.turns.take(order.name)?;
+        if let Some(found) = self.find(order.name)? {
+            return found.disk.sync().map(|()| found.bytes);
+        }
+        self.sweep(order.name)?;
+        let made = match order.source {
+            "" => self.make_empty(order),
+            _ => self.make_copy(order),
+        };
+        let named = made.and_then(|(disk, file)| finish(&disk, &file, order));
+        named.inspect_err(|_| drop(self.sweep(order.name)))
+    }
+
+    /// Makes a volume at least so large, also while it is open, and gives its size.
+    ///
+    /// # Errors
+    /// [`DiskError`]; it is as usable as before then.
+    pub fn grow(&self, name: &str, bytes: u64) -> Result<u64, DiskError> {
+        let _turn = self.turns.take(name)?;
+        let found = self.get(name)?;
+        let (path, bytes) = (&found.path, whole_mib(bytes).max(found.bytes));
+        let file = File::options().write(true).open(path).map_err(failed("open", path))?;
+        if bytes > found.bytes {
+            // What an attempt that was cut short has reserved behind the end would count twice.
+            let shorten = || file.set_len(found.bytes).map_err(failed("shorten", path));
+            shorten()?;
+            let more = Piece { at: found.bytes, bytes: bytes - found.bytes };
+            self.reserve(&found.disk, (&file, path), &[more]).inspect_err(|_| drop(shorten()))?;
+            file.set_len(bytes).map_err(failed("lengthen", path))?;
+        }
+        // Before a file system relies on it.
+        file.sync_all().map_err(failed("sync", path))?;
+        self.grow_open(name, &found.path, bytes)?;
+        Ok(bytes)
+    }
+
+    /// Erases a file, and what there is of one that was never finished.
+    ///
+    /// # Errors
+    /// [`DiskError::InUse`] while it is open, and the disk's.
+    pub fn erase(&self, name: &str) -> Result<(), DiskError> {
+        let _turn = self.turns.take(name)?;
+        self.sweep(name)?;
+        let Some(Found { disk, path, .. }) = self.find(name)? else { return Ok(()) };
+        if LoopDevice::of(&path)?.is_some() {
+            return Err(DiskError::InUse(name.to_owned()));
+        }
+        fs::remove_file(&path).map_err(failed("remove", &path))?;
+        disk.sync()
+    }
+
+    /// Reserves again what volumes have given back by writing zeroes. To be called now and then.
+    ///
+    /// # Errors
+    /// The first; all are tried.
+    pub fn mend(&self) -> Result<(), DiskError> {
+        let mended = self.all().flat_map(|disk| disk.owed()).map(|(path, _)| fill_holes(&path));
+        mended.collect::<Vec<_>>().into_iter().collect()
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<Found, DiskError> {
+        self.find(name)?.ok_or_else(|| DiskError::Missing(name.to_owned()))
+    }
+
+    fn find(&self, name: &str) -> Result<Option<Found>, DiskError> {
+        check_name(name)?;
+        self.all().find_map(|disk| disk.find(name).transpose()).transpose()
+    }
+
+    /// STATE, and the others that are mounted now.
+    fn all(&self) -> impl Iterator<Item = Disk> + use<> {
+        let state = Disk { name: String::new(), folder: self.layout.state.clone() };
+        let entries = fs::read_dir(&self.layout.others).into_iter().flatten().flatten();
+        let others = entries.filter(|entry| is_mounted(&entry.path())).filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            Some(Disk { name, folder: entry.path().join(FOLDER) })
+        });
+        std::iter::once(state).chain(others)
+    }
+
+    fn given(&self) -> impl Iterator<Item = Disk> {
+        let given = &self.layout.given;
+        self.all().filter(|it| given.contains(&it.name) || (given.is_empty() && it.name.is_empty()))
+    }
+
+    fn make_empty(&self, order: &Order<'_>) -> Result<(Disk, File), DiskError> {
+        let smallest = if order.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
+        let bytes = whole_mib(order.bytes).max(smallest);
+        let (disk, file) = self.begin(order, bytes, bytes)?;
+        let path = disk.unfinished(order.name);
+        self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes }])?;
+        let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
+        if let Some(template) = fitting.filter(|_| !order.block) {
+            let written = ext4::make(&self.layout.templates.join(template.name), &path);
+            written
+                .map_err(std::io::Error::other)
+                .map_err(failed("make a file system in", &path))?;
+        }
+        Ok((disk, file))
+    }
+
+    fn make_copy(&self, order: &Order<'_>) -> Result<(Disk, File), DiskError> {
+        let _turn = self.turns.take(order.source)?;
+        let source = self.get(order.source)?;
+        if source.form.block != order.block {
+            return Err(DiskError::Mode(order.source.to_owned()));
+        }
+        let from = File::open(&source.path).map_err(failed("open", &source.path))?;
+        let written = || copy::written(&from).map_err(failed("read", &source.path));
+        let bytes = whole_mib(order.bytes).max(source.bytes);
+        // No writer is held for a copy that has no room.
+        let needed = if order.snapshot { copy::sum(&written()?) } else { bytes };
+        let (disk, file) = self.begin(order, bytes, needed)?;
+        let path = disk.unfinished(order.name);
+        if !order.snapshot {
+            self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes }])?;
+        }
+        self.while_still(order.source, &source, || {
+            let pieces = written()?;
+            if order.snapshot {
+                self.reserve(&disk, (&file, &path), &pieces)?;
+            }
+            copy::pieces(&from, &file, &pieces).map_err(failed("copy into", &path))
+        })?;
+        Ok((disk, file))
+    }
+
+    /// An unfinished file of this size that is all hole, on the disk with most room.
+    fn begin(&self, order: &Order<'_>, bytes: u64, needed: u64) -> Result<(Disk, File), DiskError> {
+        let meant = self.given().filter(|disk| order.disk.is_empty() || disk.name == order.disk);
+        let measured = meant.filter_map(|disk| Some((disk.room_bytes().ok()?, disk)));
+        let (left, disk) = measured.max_by_key(|(left, _)| *left).ok_or(DiskError::NoDisk)?;
+        fits(needed, left)?;
+        let (folder, path) = (&disk.folder, disk.unfinished(order.name));
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        made.map_err(failed("make", folder))?;
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        let file = file.map_err(failed("make", &path))?;
+        file.set_len(bytes).map_err(failed("lengthen", &path))?;
+        Ok((disk, file))
+    }
+
+    fn reserve(
+        &self,
+        disk: &Disk,
+        (file, path): (&File, &Path),
+        pieces: &[Piece],
+    ) -> Result<(), DiskError> {
+        let _alone = self.taking.lock().unwrap_or_else(PoisonError::into_inner);
+        fits(copy::sum(pieces), disk.room_bytes()?)?;
+        let take = |it: &Piece| fallocate(file, FallocateFlags::KEEP_SIZE, it.at, it.bytes);
+        pieces.iter().try_for_each(take).map_err(failed("reserve room for", path))
+    }
+
+    fn sweep(&self, name: &str) -> Result<(), DiskError> {
+        // Looked for first: a disk that has become read-only refuses to remove even what it has not.
+        let mut left = self.all().map(|disk| disk.unfinished(name)).filter(|path| path.exists());
+        left.try_for_each(|path| {
+            unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+        })
+    }
+}
+
+/// Gives the unfinished file its name.
+fn finish(disk: &Disk, file: &File, order: &Order<'_>) -> Result<u64, DiskError> {
+    let path = disk.path(order.name, Form { block: order.block, snapshot: order.snapshot });
+    file.sync_all().map_err(failed("sync", &path))?;
+    copy::forget(file);
+    fs::rename(disk.unfinished(order.name), &path).map_err(failed("name", &path))?;
+    disk.sync()?;
+    Ok(file.metadata().map_err(failed("look at", &path))?.len())
+}
+
+fn fill_holes(path: &Path) -> Result<(), DiskError> {
+    let file = File::options().write(true).open(path).map_err(failed("open", path))?;
+    let bytes = file.metadata().map_err(failed("look at", path))?.len();
+    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(failed("reserve room for", path))
+}
+
+fn fits(needed_bytes: u64, left_bytes: u64) -> Result<(), DiskError> {
+    match needed_bytes <= left_bytes {
+        true => Ok(()),
+        false => Err(DiskError::NoRoom { needed_bytes, left_bytes }),
+    }
+}
+
+fn whole_mib(bytes: u64) -> u64 {
+    bytes.div_ceil(MIB).saturating_mul(MIB)
+}

@@ -1,0 +1,35 @@
+//! The bytes of volumes, as far as a machine has to do with them: files on its disks, and folders of NFS servers.
+//!
+//! ```text
+//!   a disk's ext4 ── a file, all of it reserved ── a loop device, direct I/O ──┬── an ext4 of its own
+//!                                                                              └── nothing: a block volume
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | [`Disks`] | makes, grows, copies and erases the files; opens and closes them |
+//! | [`nfs`] | mounts exports, and never waits long for their servers |
+//!
+//! Everything here blocks, and knows nothing of the cluster: what is to be made or erased, and why, is decided elsewhere.
+//!
+//! # Invariants
+//!
+//! - Every call may be repeated, also after the process was killed or the power cut in the middle of it, and then completes it.
+//!   There is no record beside the files and what the kernel has.
+//! - A file has its name only when it is whole and on the disk.
+//! - A file has at most one loop device, so a file system is never mounted twice over.
+//! - What a volume was promised is reserved, and all volumes together leave a part of each disk alone.
+
+mod copy;
+mod disk;
+mod error;
+mod files;
+mod loop_device;
+mod mount;
+pub mod nfs;
+mod open;
+mod turns;
+
+pub use error::DiskError;
+pub use files::{Disks, Layout, Order};
+pub use open::thaw_all;

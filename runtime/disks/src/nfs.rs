@@ -1,0 +1,284 @@
+//! Exports of NFS servers, mounted by the kernel's client.
+//!
+//! Mounts are hard: while a server is away, programs wait and lose nothing. Nothing here waits like that.
+//!
+//! - A server is greeted before the kernel is sent to it, and a mount that takes too long is left to its thread. While one is, no
+//!   other is begun for that server.
+//! - Each mount is a file system of its own (`nosharecache`), so [`Mounted::interrupt_if_silent`] fails the calls of one pod, and of no other.
+//!
+//! Specifications: nfs(5); RFC 5531 for the greeting.
+
+mod folder;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
+
+use crate::error::{DiskError, check_name, failed};
+use crate::mount;
+
+/// What the kernel needs for [`Client`].
+pub const MODULES: [&str; 2] = ["nfsv4", "nfsv3"];
+
+const PORT: u16 = 2049;
+/// Tried in this order, unless the options name one.
+const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
+/// Two lost packets of a handshake fit in.
+const GREETING: Duration = Duration::from_secs(4);
+/// A mount is some twenty calls. The removal of a pod waits for it, so it is not long.
+const MOUNTING: Duration = Duration::from_secs(15);
+/// For our own work on folders: it fails after about half a minute, and is tried again.
+const SOFT: &str = "soft,timeo=50,retrans=2";
+/// The procedure NULL of NFS 4 without credentials, as one record. A server of another version answers too.
+const NULL_CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
+
+/// What is mounted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Export {
+    /// Of the server.
+    pub address: IpAddr,
+    /// On the server, from `/`.
+    pub path: String,
+    /// Those of nfs(5); each may be a list with commas.
+    pub options: Vec<String>,
+}
+
+/// Mounts exports.
+#[derive(Debug, Default)]
+pub struct Client {
+    /// For each server the last mount that was not waited for, as long as its thread lives.
+    left_behind: Mutex<BTreeMap<SocketAddr, Weak<Export>>>,
+}
+
+impl Client {
+    /// Mounts an export on a folder that has no mount.
+    ///
+    /// # Errors
+    /// [`DiskError::Silent`], or what the kernel makes of the server's answer.
+    pub fn mount(&self, export: &Export, folder: &Path) -> Result<(), DiskError> {
+        mount::put(&self.detached(export.clone())?, folder)
+    }
+
+    /// Makes a folder in an export, which everybody may write to.
+    ///
+    /// # Errors
+    /// As [`Client::mount`].
+    pub fn make_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
+        self.in_export(export, name, "make", folder::make)
+    }
+
+    /// Removes a folder of an export with all that is in it. No link is followed.
+    ///
+    /// # Errors
+    /// As [`Client::mount`].
+    pub fn erase_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
+        self.in_export(export, name, "remove", folder::erase)
+    }
+
+    fn in_export(
+        &self,
+        export: &Export,
+        name: &str,
+        action: &'static str,
+        work: impl FnOnce(&OwnedFd, &str) -> Result<(), Errno>,
+    ) -> Result<(), DiskError> {
+        check_name(name)?;
+        let mut soft = export.clone();
+        soft.options =
+            mount::each(&export.options).filter(|it| *it != "ro").map(Into::into).collect();
+        soft.options.push(SOFT.to_owned());
+        let root = self.detached(soft)?;
+        work(&root, name).map_err(failed(action, &Path::new(&export.source()).join(name)))
+    }
+
+    fn detached(&self, export: Export) -> Result<OwnedFd, DiskError> {
+        let (server, source) = (export.server(), PathBuf::from(export.source()));
+        let left_behind = || self.left_behind.lock().unwrap_or_else(PoisonError::into_inner);
+        left_behind().retain(|_, export| export.strong_count() > 0);
+        let is_awaited = left_behind().contains_key(&server);
+        if is_awaited || greet(server).is_err() {
+            return Err(DiskError::Silent(server));
+        }
+        let export = Arc::new(export);
+        let in_work = Arc::downgrade(&export);
+        match within(MOUNTING, move || export.negotiate()) {
+            Some(mounted) => mounted.map_err(failed("mount", &source)),
+            None => {
+                left_behind().insert(server, in_work);
+                Err(DiskError::Silent(server))
+            }
+        }
+    }
+}
+
+impl Export {
+    fn source(&self) -> String {
+        match self.address {
+            IpAddr::V4(address) => format!("{address}:{}", self.path),
+            IpAddr::V6(address) => format!("[{address}]:{}", self.path),
+        }
+    }
+
+    fn server(&self) -> SocketAddr {
+        let port = self.option("port").and_then(|port| port.parse().ok());
+        SocketAddr::new(self.address, port.filter(|port| *port != 0).unwrap_or(PORT))
+    }
+
+    fn option(&self, name: &str) -> Option<&str> {
+        option(&self.options, name)
+    }
+
+    fn versions(&self) -> Vec<&str> {
+        match self.option("vers").or(self.option("nfsvers")) {
+            None => VERSIONS.to_vec(),
+            Some("4") if self.option("minorversion").is_none() => VERSIONS[..3].to_vec(),
+            Some(version) => vec![version],
+        }
+    }
+
+    fn options_for(&self, version: &str) -> Vec<String> {
+        let mut options = vec![format!("vers={version},addr={}", self.address)];
+        if version == "3" {
+            // Its locks need a program beside the kernel; without it they hold among the processes of one mount.
+            options.push("nolock".to_owned());
+        }
+        let names_version = |it: &&str| it.starts_with("vers=") || it.starts_with("nfsvers=");
+        options.extend(mount::each(&self.options).filter(|it| !names_version(it)).map(Into::into));
+        options.push("nosharecache".to_owned());
+        options
+    }
+
+    /// Version 3 knows exports by other paths than version 4, so it is tried after any refusal. The first one is told.
+    fn negotiate(&self) -> io::Result<OwnedFd> {
+        let mut refusal = None;
+        for version in self.versions() {
+            if refusal.is_some() && version != "3" {
+                continue;
+            }
+            match mount::detached("nfs", &self.source(), &self.options_for(version)) {
+                Ok(mounted) => return Ok(mounted),
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::PROTONOSUPPORT) => {}
+                Err(error) => refusal = refusal.or(Some(error)),
+            }
+        }
+        Err(refusal.unwrap_or_else(|| Errno::PROTONOSUPPORT.into()))
+    }
+}
+
+/// An export that is mounted as a file system of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mounted {
+    /// Where.
+    pub folder: PathBuf,
+    server: SocketAddr,
+}
+
+impl Mounted {
+    /// All that this machine has. No server is asked.
+    #[must_use]
+    pub fn all() -> Vec<Self> {
+        let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
+        table.lines().filter_map(Self::parse).collect()
+    }
+
+    /// Fails the calls that wait now, if the server does not answer; what they have written without an fsync is lost. The mount stays.
+    ///
+    /// A process that is killed closes its files, and waits for that beyond all signals. This is the only way to let it end.
+    pub fn interrupt_if_silent(&self) {
+        if greet(self.server).is_ok() {
+            return;
+        }
+        // Held, so that the kernel refuses the unmount itself. Neither call asks the server.
+        let held = rustix::fs::open(&self.folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        if held.is_ok() {
+            let _ = unmount(&self.folder, UnmountFlags::FORCE);
+        }
+    }
+
+    /// A line of proc_pid_mountinfo(5).
+    fn parse(line: &str) -> Option<Self> {
+        let (place, kind) = line.split_once(" - ").filter(|(_, kind)| kind.starts_with("nfs"))?;
+        let options = vec![kind.rsplit(' ').next()?.to_owned()];
+        mount::each(&options).find(|option| *option == "nosharecache")?;
+        let address = option(&options, "addr")?.parse().ok()?;
+        let server = Export { address, path: String::new(), options }.server();
+        Some(Self { folder: place.split(' ').nth(4)?.into(), server })
+    }
+}
+
+fn option<'a>(options: &'a [String], name: &str) -> Option<&'a str> {
+    mount::each(options).filter_map(|it| it.strip_prefix(name)?.strip_prefix('=')).last()
+}
+
+/// Does work on a thread of its own, and leaves it to that if it is not done in time. `None` also if there is no thread.
+pub fn within<T: Send + 'static>(
+    limit: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (done, waiting) = mpsc::channel();
+    let thread = std::thread::Builder::new().name("nfs".to_owned());
+    thread.spawn(move || drop(done.send(work()))).ok()?;
+    waiting.recv_timeout(limit).ok()
+}
+
+/// While the kernel introduces itself to one server it does so to no other, so it is not sent to one that would let it wait.
+fn greet(server: SocketAddr) -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&server, GREETING)?;
+    stream.set_read_timeout(Some(GREETING))?;
+    stream.write_all(NULL_CALL.map(u32::to_be_bytes).as_flattened())?;
+    stream.read_exact(&mut [0; 4])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    fn export(address: &str, options: &[&str]) -> Export {
+        let options = options.iter().map(|it| (*it).to_owned()).collect();
+        Export { address: address.parse().expect("an address"), path: "/a".into(), options }
+    }
+
+    #[test]
+    fn versions_are_tried_from_the_newest_unless_one_is_named() {
+        assert_eq!(export("::1", &[]).versions(), VERSIONS);
+        assert_eq!(export("::1", &["hard,nfsvers=4"]).versions(), ["4.2", "4.1", "4.0"]);
+        assert_eq!(export("::1", &["vers=4.1"]).versions(), ["4.1"]);
+    }
+
+    #[test]
+    fn the_kernel_is_told_the_address_and_shares_nothing() {
+        let export = export("fd00::1", &["nfsvers=3, port=20490", "sharecache"]);
+        assert_eq!(export.source(), "[fd00::1]:/a");
+        assert_eq!(export.server().port(), 20490);
+        let options = export.options_for("3").join(",");
+        assert_eq!(options, "vers=3,addr=fd00::1,nolock,port=20490,sharecache,nosharecache");
+    }
+
+    #[test]
+    fn only_mounts_that_share_nothing_can_be_interrupted() {
+        let line = "9 2 0:50 / /var/a rw shared:3 - nfs4 10.0.0.1:/x rw,nosharecache,port=7,clientaddr=10.0.0.2,addr=10.0.0.1";
+        let server = "10.0.0.1:7".parse().expect("an address");
+        assert_eq!(Mounted::parse(line), Some(Mounted { folder: "/var/a".into(), server }));
+        assert_eq!(Mounted::parse(&line.replace("nosharecache,", "")), None);
+    }
+
+    #[test]
+    fn a_server_that_hangs_up_is_not_given_to_the_kernel() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = format!("port={}", listener.local_addr().expect("its number").port());
+        std::thread::spawn(move || drop(listener.accept()));
+        let mounted = Client::default().mount(&export("127.0.0.1", &[&port]), Path::new("/none"));
+        assert!(matches!(mounted, Err(DiskError::Silent(_))), "{mounted:?}");
+    }
+}

@@ -1,0 +1,188 @@
+//! Volumes that are in use: their devices and mounts, and holding their writers for a copy.
+//!
+//! A file system is mounted once, in `open/<name>` of [`Layout::state`](crate::Layout::state); whoever needs it elsewhere binds it
+//! from there. While it is frozen, `open/<name>.frozen` exists, and existed before.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use podium_init::ext4::{self, BLOCK_BYTES, Superblock, VOLUME_UUID};
+use rustix::mount::{UnmountFlags, unmount};
+use sha2::{Digest as _, Sha256};
+
+use crate::disk::{Form, Found, is_mounted};
+use crate::error::{DiskError, failed, unless_gone};
+use crate::files::Disks;
+use crate::loop_device::{Life, LoopDevice};
+use crate::mount;
+
+const MOUNTS: &str = "open";
+const FROZEN: &str = "frozen";
+/// - `errors=remount-ro`: as for STATE.
+/// - `noinit_itable`: the file was all zeroes, so no thread needs to write them.
+const OPTIONS: &str = "errors=remount-ro,noinit_itable";
+/// Of a block volume: what every program that uses a disk can work with.
+const SECTOR_BYTES: u32 = 512;
+
+impl Disks {
+    /// Opens a file system, as large as its file, and gives the folder on which it is mounted. `options` are those of mount(8).
+    ///
+    /// # Errors
+    /// [`DiskError::Missing`] if there is no such file: none is made here.
+    pub fn mount(&self, name: &str, options: &[String]) -> Result<PathBuf, DiskError> {
+        let _turn = self.turns.take(name)?;
+        let (found, device) = self.attached(name, false)?;
+        let folder = self.mount_point(name);
+        if !is_mounted(&folder) {
+            let options = [&[OPTIONS.to_owned()], options].concat();
+            let mounted = mount::detached("ext4", &device.path().to_string_lossy(), &options);
+            let above = self.layout.state.join(MOUNTS);
+            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
+            made.map_err(failed("make", &above))?;
+            mount::put(&mounted.map_err(failed("mount", &found.path))?, &folder)?;
+        }
+        if !mount::each(options).any(|option| option == "ro") {
+            fit(&device, &folder, found.bytes)?;
+            make_own(&device, &folder, name).map_err(failed("prepare", &folder))?;
+        }
+        Ok(folder)
+    }
+
+    /// Opens a block volume, and gives its device.
+    ///
+    /// # Errors
+    /// As [`Disks::mount`].
+    pub fn attach(&self, name: &str) -> Result<PathBuf, DiskError> {
+        let _turn = self.turns.take(name)?;
+        let (_, device) = self.attached(name, true)?;
+        match device.life() {
+            Life::UntilDetached => Ok(device.path()),
+            // It was detached while somebody had it open. When they close it, its number may become another volume's.
+            Life::WhileUsed => Err(DiskError::InUse(name.to_owned())),
+        }
+    }
+
+    /// Closes a volume of either kind, if it is open.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn close(&self, name: &str) -> Result<(), DiskError> {
+        let _turn = match self.turns.take(name) {
+            // It was never opened then.
+            Err(DiskError::Name(_)) => return Ok(()),
+            turn => turn?,
+        };
+        let folder = self.mount_point(name);
+        if is_mounted(&folder) {
+            unmount(&folder, UnmountFlags::empty()).map_err(failed("unmount", &folder))?;
+        }
+        // That also takes it from the namespaces of pods that have a copy of the machine's mounts.
+        unless_gone(fs::remove_dir(&folder)).map_err(failed("remove", &folder))?;
+        match self.get(name) {
+            Ok(found) if found.form.block => {
+                LoopDevice::of(&found.path)?.map_or(Ok(()), LoopDevice::detach)
+            }
+            Ok(_) | Err(DiskError::Missing(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lets what is open follow a file that has grown. A file system that is not mounted does so when it is.
+    pub(crate) fn grow_open(&self, name: &str, file: &Path, bytes: u64) -> Result<(), DiskError> {
+        let Some(device) = LoopDevice::of(file)? else { return Ok(()) };
+        device.follow_size()?;
+        let folder = self.mount_point(name);
+        if is_mounted(&folder) { fit(&device, &folder, bytes) } else { Ok(()) }
+    }
+
+    /// Does something while the file is whole and nobody writes to it. The caller has its turn.
+    pub(crate) fn while_still(
+        &self,
+        name: &str,
+        found: &Found,
+        work: impl FnOnce() -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        let folder = self.mount_point(name);
+        if !is_mounted(&folder) {
+            return match LoopDevice::of(&found.path)? {
+                None => work(),
+                Some(_) => Err(DiskError::InUse(name.to_owned())),
+            };
+        }
+        let (root, mark) = (open(&folder)?, folder.with_extension(FROZEN));
+        File::create(&mark).map_err(failed("make", &mark))?;
+        if let Err(error) = ext4::freeze(&root) {
+            // If it is frozen, then by somebody else, who will thaw it.
+            let _ = fs::remove_file(&mark);
+            return Err(failed("freeze", &folder)(error));
+        }
+        let done = work();
+        thaw(&mark).and(done)
+    }
+
+    fn attached(&self, name: &str, block: bool) -> Result<(Found, LoopDevice), DiskError> {
+        let found = self.get(name)?;
+        if found.form != (Form { block, snapshot: false }) {
+            return Err(DiskError::Mode(name.to_owned()));
+        }
+        let device = match LoopDevice::of(&found.path)? {
+            Some(device) => device.follow_size().map(|()| device)?,
+            None if block => LoopDevice::attach(&found.path, SECTOR_BYTES, Life::UntilDetached)?,
+            None => LoopDevice::attach(&found.path, BLOCK_BYTES as u32, Life::WhileUsed)?,
+        };
+        device.refuse_discards()?;
+        Ok((found, device))
+    }
+
+    fn mount_point(&self, name: &str) -> PathBuf {
+        self.layout.state.join(MOUNTS).join(name)
+    }
+}
+
+/// Lets the writers go on that a process which was killed has left waiting. To be called first of all by the next one, with its
+/// [`Layout::state`](crate::Layout::state).
+///
+/// # Errors
+/// The first; all are tried.
+pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
+    let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
+    let marks = entries.map(|it| it.path()).filter(|it| it.extension() == Some(FROZEN.as_ref()));
+    marks.map(|mark| thaw(&mark)).collect::<Vec<_>>().into_iter().collect()
+}
+
+fn thaw(mark: &Path) -> Result<(), DiskError> {
+    let folder = mark.with_extension("");
+    if is_mounted(&folder) {
+        ext4::thaw(&open(&folder)?).map_err(failed("thaw", &folder))?;
+    }
+    fs::remove_file(mark).map_err(failed("remove", mark))
+}
+
+/// Grows a mounted file system to so many bytes, if it has fewer.
+fn fit(device: &LoopDevice, folder: &Path, bytes: u64) -> Result<(), DiskError> {
+    let present = Superblock::read(&device.device).map_err(failed("read", &device.path()))?;
+    let blocks = bytes / BLOCK_BYTES;
+    if present.blocks >= blocks {
+        return Ok(());
+    }
+    ext4::resize(&open(folder)?, blocks).map_err(failed("grow", folder))
+}
+
+/// A file system that comes from a template or from another volume gets a UUID that follows from its own name.
+fn make_own(device: &LoopDevice, folder: &Path, name: &str) -> std::io::Result<()> {
+    let mut own = [0; 16];
+    own.copy_from_slice(&Sha256::digest(name)[..16]);
+    let present = Superblock::read(&device.device)?.uuid;
+    if present == VOLUME_UUID {
+        // Databases refuse a folder that is not empty, and no fsck will need it.
+        unless_gone(fs::remove_dir(folder.join("lost+found")))?;
+        // As an emptyDir: whoever the pod's user is, the volume is theirs.
+        fs::set_permissions(folder, Permissions::from_mode(0o777))?;
+    }
+    if present == own { Ok(()) } else { ext4::set_uuid(&File::open(folder)?, own) }
+}
+
+fn open(folder: &Path) -> Result<File, DiskError> {
+    File::open(folder).map_err(failed("open", folder))
+}

@@ -1,0 +1,246 @@
+//! Volumes on real loop devices, on a small disk of their own, in a mount namespace of their own. They need root.
+//!
+//! Growing a mounted ext4 needs CAP_SYS_RESOURCE, which machines that run tests often lack: `vm_disks` shows that.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use nix::sched::{CloneFlags, unshare};
+use podium_disks::{DiskError, Disks, Layout, Order, thaw_all};
+use podium_init::ext4::{self, Superblock, VOLUMES};
+use rustix::mount::{MountPropagationFlags, mount_change};
+
+const MIB: u64 = 1 << 20;
+
+/// A machine with the disk `data` of 256 MiB, which is itself a volume.
+struct Machine {
+    layout: Layout,
+    disks: Disks,
+    /// The file of that disk.
+    disk: PathBuf,
+    outer: Disks,
+    _folder: tempfile::TempDir,
+}
+
+impl Machine {
+    /// On a thread that has mounts of its own from now on.
+    fn new() -> Self {
+        unshare(CloneFlags::CLONE_NEWNS).expect("root");
+        mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
+            .expect("root");
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |name: &str| folder.path().join(name);
+        for template in &VOLUMES[..2] {
+            let bytes = podium_image::template::make_volume(folder.path(), *template);
+            fs::write(at(template.name), bytes.expect("mke2fs")).expect("a template");
+        }
+        let (others, templates) = (at("none"), folder.path().to_owned());
+        let outer = Layout { state: at("outer"), others, given: Vec::new(), templates };
+        let given = vec!["data".to_owned()];
+        let layout =
+            Layout { state: at("state"), others: at("outer/open"), given, ..outer.clone() };
+        let outer = Disks::new(outer);
+        outer.make(&order("data", 256)).expect("a disk");
+        outer.mount("data", &[]).expect("mounted");
+        let (disks, disk) = (Disks::new(layout.clone()), at("outer/data.ext4"));
+        Self { layout, disks, disk, outer, _folder: folder }
+    }
+
+    fn mounted(&self, order: &Order<'_>) -> PathBuf {
+        self.disks.make(order).expect("made");
+        self.disks.mount(order.name, &[]).expect("mounted")
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.layout.others.join("data/podium-volumes").join(name)
+    }
+
+    fn room_mib(&self) -> u64 {
+        self.disks.room()[0].1 / MIB
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        for name in ["a", "b", "c"] {
+            let _ = self.disks.close(name);
+        }
+        let _ = self.outer.close("data");
+    }
+}
+
+fn order(name: &str, mib: u64) -> Order<'_> {
+    Order { name, bytes: mib * MIB, ..Order::default() }
+}
+
+fn write_synced(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+fn assert_sound(file: &Path) {
+    let checked = Command::new("/usr/sbin/e2fsck").arg("-fn").arg(file).output().expect("e2fsck");
+    let said = String::from_utf8_lossy(&checked.stdout);
+    // That folder is left out on purpose, and is the only question that it may have.
+    let questions = said.matches("? no").count() - said.matches("not found.  Create? no").count();
+    assert!(questions == 0 && said.contains("Pass 5"), "{said}");
+}
+
+#[test]
+fn a_full_volume_harms_no_other_and_a_full_disk_no_volume() {
+    let machine = Machine::new();
+    let (a, b) = (machine.mounted(&order("a", 16)), machine.mounted(&order("b", 1)));
+    assert_eq!(fs::read_dir(&a).expect("its root").count(), 0);
+    let too_much = write_synced(&a.join("file"), &vec![1; 16 << 20]).expect_err("it is full");
+    assert_eq!(too_much.kind(), ErrorKind::StorageFull);
+    write_synced(&machine.file("stranger"), &vec![1; 256 << 20]).expect_err("the disk is full");
+    write_synced(&b.join("file"), &vec![2; 8 << 20]).expect("its room is reserved");
+}
+
+#[test]
+fn room_is_taken_refused_and_given_back() {
+    let machine = Machine::new();
+    let before = machine.room_mib();
+    machine.mounted(&order("a", 16));
+    assert!((16..=17).contains(&(before - machine.room_mib())));
+    let refused = machine.disks.make(&order("b", before));
+    assert!(matches!(refused, Err(DiskError::NoRoom { .. })), "{refused:?}");
+    assert!(matches!(machine.disks.grow("a", 1 << 40), Err(DiskError::NoRoom { .. })));
+    assert!(matches!(machine.disks.erase("a"), Err(DiskError::InUse(_))));
+    machine.disks.close("a").expect("closed");
+    machine.disks.erase("a").expect("erased");
+    assert!(before - machine.room_mib() <= 1);
+    assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Missing(_))));
+    assert!(matches!(machine.disks.mount("../a", &[]), Err(DiskError::Name(_))));
+}
+
+#[test]
+fn what_was_synced_is_on_the_disk_below() {
+    let machine = Machine::new();
+    write_synced(&machine.mounted(&order("a", 16)).join("file"), b"kept").expect("written");
+    // The disk as a power cut would leave it: what its file has now, and nothing of any cache above.
+    fs::copy(&machine.disk, machine.disk.with_file_name("after.ext4")).expect("a copy");
+    machine.outer.mount("after", &[]).expect("its journal is replayed");
+    machine.disks.close("a").expect("closed");
+    machine.outer.close("data").expect("gone");
+    let found = machine.disks.mount("a", &[]).expect("found on the other disk");
+    assert_eq!(fs::read(found.join("file")).expect("there"), b"kept");
+    machine.disks.close("a").expect("closed");
+    machine.outer.close("after").expect("closed");
+}
+
+#[test]
+fn the_next_process_completes_what_one_has_left() {
+    let machine = Machine::new();
+    let a = machine.mounted(&order("a", 16));
+    fs::write(machine.file("b.new"), "half").expect("cut short");
+    fs::write(a.with_extension("frozen"), "").expect("the mark");
+    ext4::freeze(&File::open(&a).expect("its root")).expect("frozen");
+
+    thaw_all(&machine.layout.state).expect("thawed");
+    let next = Disks::new(machine.layout.clone());
+    next.make(&Order { source: "a", ..order("b", 16) }).expect("it can be frozen again");
+    assert!(!machine.file("b.new").exists());
+    let device = fs::metadata(&a).expect("mounted").dev();
+    assert_eq!(next.make(&order("a", 16)).expect("it is there"), 16 * MIB);
+    let again = next.mount("a", &[]).expect("it is mounted");
+    assert_eq!(fs::metadata(again).expect("mounted").dev(), device);
+}
+
+#[test]
+fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
+    let machine = Machine::new();
+    let a = machine.mounted(&order("a", 16));
+    let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let before = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut log = File::create(a.join("log")).expect("a file");
+            while !stop.load(Ordering::SeqCst) {
+                log.write_all(&written.load(Ordering::SeqCst).to_le_bytes()).expect("written");
+                written.fetch_add(1, Ordering::SeqCst);
+                std::thread::yield_now();
+            }
+        });
+        while written.load(Ordering::SeqCst) < 100 {
+            std::thread::yield_now();
+        }
+        let before = written.load(Ordering::SeqCst);
+        let made = machine.disks.make(&Order { snapshot: true, source: "a", ..order("s", 0) });
+        stop.store(true, Ordering::SeqCst);
+        assert_eq!(made.expect("a snapshot"), 16 * MIB);
+        before
+    });
+    let snapshot = machine.file("s.ext4-snapshot");
+    assert!(fs::metadata(&snapshot).expect("its file").blocks() * 512 < 12 * MIB);
+    assert_sound(&snapshot);
+    assert!(matches!(machine.disks.mount("s", &[]), Err(DiskError::Mode(_))));
+
+    let restored = machine.mounted(&Order { source: "s", ..order("b", 1) });
+    let log = fs::read(restored.join("log")).expect("the log");
+    let counted = log.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
+    assert!(counted.eq(0..log.len() as u64 / 8) && log.len() as u64 / 8 >= before);
+    ["a", "b"].iter().for_each(|name| machine.disks.close(name).expect("closed"));
+    let uuid = |name| Superblock::read(&File::open(machine.file(name)).unwrap()).unwrap().uuid;
+    assert_ne!(uuid("a.ext4"), uuid("b.ext4"));
+}
+
+#[test]
+fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
+    let machine = Machine::new();
+    let block = |name, source| Order { block: true, source, ..order(name, 4) };
+    machine.disks.make(&block("a", "")).expect("made");
+    let path = machine.disks.attach("a").expect("a device");
+    let mut device = File::options().write(true).open(&path).expect("opened");
+    device.write_all_at(b"raw", 0).expect("written");
+    assert_eq!(machine.disks.grow("a", 8 * MIB).expect("grown"), 8 * MIB);
+    assert_eq!(device.seek(SeekFrom::End(0)).expect("its end"), 8 * MIB);
+
+    let (room, reserved) = (machine.room_mib(), || fs::metadata(machine.file("a.block")).unwrap());
+    let punch = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+    // What a loop device may make of an order to write zeroes.
+    let file = File::options().write(true).open(machine.file("a.block")).expect("its file");
+    rustix::fs::fallocate(&file, punch, MIB, 7 * MIB).expect("a hole");
+    assert!(reserved().blocks() * 512 < 2 * MIB && machine.room_mib() <= room + 1);
+    machine.disks.mend().expect("mended");
+    assert!(reserved().blocks() * 512 >= 8 * MIB);
+
+    assert!(matches!(machine.disks.make(&block("b", "a")), Err(DiskError::InUse(_))));
+    drop(device);
+    machine.disks.close("a").expect("closed");
+    let as_file_system = machine.disks.make(&Order { source: "a", ..order("c", 16) });
+    assert!(matches!(as_file_system, Err(DiskError::Mode(_))));
+    machine.disks.make(&block("b", "a")).expect("a clone");
+    assert!(fs::read(machine.file("b.block")).expect("its file").starts_with(b"raw"));
+}
+
+#[test]
+fn a_device_that_its_pod_parts_from_its_file_is_given_to_no_other_volume() {
+    let machine = Machine::new();
+    let attached = |name| {
+        machine.disks.make(&Order { block: true, ..order(name, 4) }).expect("made");
+        machine.disks.attach(name).expect("a device")
+    };
+    let first = attached("a");
+    assert!(Command::new("losetup").arg("-d").arg(&first).status().expect("losetup").success());
+    let second = attached("b");
+    machine.disks.close("b").expect("closed");
+    assert_ne!(first, second);
+    let mounted = fs::metadata(machine.mounted(&order("c", 16))).expect("mounted").dev();
+    assert_ne!(mounted, fs::metadata(&first).expect("it stays").rdev());
+}
+
+#[test]
+fn a_file_system_is_not_cached_twice_and_discards_nothing() {
+    let machine = Machine::new();
+    let device = fs::metadata(machine.mounted(&order("a", 16))).expect("mounted").dev();
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let says = |what| fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{what}")).unwrap();
+    assert_eq!(says("loop/dio"), "1\n");
+    assert_eq!(says("queue/discard_max_bytes"), "0\n");
+    assert_eq!(says("queue/write_cache"), "write back\n", "or no flush would be passed on");
+}
