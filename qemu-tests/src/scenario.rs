@@ -5,7 +5,7 @@
 //! What a scenario leaves behind, the next one finds.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,11 +20,13 @@ mod administrator;
 mod frozen;
 mod harm;
 mod machines;
+mod pods;
 mod visitor;
 mod voters;
 
 pub use administrator::{podium, refused};
 pub use frozen::frozen;
+pub use pods::client_on;
 pub use visitor::{SHOP, Visitor};
 
 /// How long a machine may take to become Ready on a busy host.
@@ -220,6 +222,25 @@ impl Rig {
     /// kubectl's own words.
     pub fn apply(&self, manifest: &str) -> anyhow::Result<String> {
         self.kubectl.feed(&["apply", "-f", "-"], manifest)
+    }
+
+    /// Gives the cluster IPv6, as the example does.
+    ///
+    /// # Errors
+    ///
+    /// kubectl's own words.
+    pub fn add_ipv6(&self) -> anyhow::Result<()> {
+        self.apply(&std::fs::read_to_string(project().join("examples/ipv6.yaml"))?).map(drop)
+    }
+
+    /// Where the host reaches a port of one machine.
+    ///
+    /// # Errors
+    ///
+    /// The switch cannot listen.
+    pub fn way_to(&self, machine: u16, port: u16) -> anyhow::Result<SocketAddr> {
+        let inside = SocketAddrV4::new(self.cluster.address(machine), port);
+        Ok(self.cluster.switch().forward(0, inside)?)
     }
 
     /// Runs a command in the pod of [`CLIENT`] and gives its standard output.

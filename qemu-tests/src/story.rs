@@ -5,6 +5,8 @@ use std::time::Instant;
 
 use anyhow::ensure;
 
+use crate::scenario::Rig;
+
 /// A name, and what boots the machines, shows the claim and prints its figures.
 pub type Story = (&'static str, fn() -> anyhow::Result<()>);
 
@@ -32,4 +34,11 @@ pub fn tell(subjects: &[&[Story]]) -> anyhow::Result<()> {
     }
     ensure!(failed.is_empty(), "these do not hold: {failed:?}");
     Ok(())
+}
+
+/// Prints how long something has taken since then: on the rig, whose timers are slower, and at real timings.
+pub fn print_time(rig: &Rig, what: &str, since: Instant) {
+    let seconds = since.elapsed().as_secs_f64();
+    let factor = f64::from(rig.cluster.accelerator().0.timings_factor());
+    println!("{what} after {seconds:.1}s (real timings {:.1}s)", seconds / factor);
 }

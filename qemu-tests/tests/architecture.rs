@@ -25,6 +25,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "podium-announce",
             "podium-api",
+            "podium-gateway",
             "podium-images",
             "podium-init",
             "podium-link",

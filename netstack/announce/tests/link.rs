@@ -1,45 +1,25 @@
 //! ARP and NDP between real kernels: two machines and a client on one Ethernet, each a network namespace. Needs root.
 
-use std::fs::File;
+#[allow(dead_code, reason = "the data path's own tests use the rest")]
+#[path = "../../dataplane/tests/kernel/namespace.rs"]
+mod namespace;
+
 use std::net::{IpAddr, TcpListener, TcpStream};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use podium_announce::link::{Drawn, LOOK, Responder, SINK};
 use podium_announce::standing::Standing;
 use podium_link::netlink::{Netlink, OnLink};
-use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
-/// Nothing here takes long, but the machine may be busy.
-const LIMIT: Duration = Duration::from_secs(30);
+use self::namespace::{LIMIT, Namespace, write_setting};
+
 /// Answers come within the call that asks; one that has not come by now does not.
 const NO_ANSWER: Duration = Duration::from_millis(300);
 const ADDRESSES: [&str; 2] = ["192.0.2.200", "fd00::200"];
 
-struct Namespace(File);
-
 impl Namespace {
-    fn new() -> Self {
-        let made = std::thread::spawn(|| {
-            #[allow(deprecated)]
-            rustix::thread::unshare(UnshareFlags::NEWNET).expect("a network namespace");
-            Self(File::open("/proc/thread-self/ns/net").expect("its file"))
-        });
-        made.join().expect("its thread")
-    }
-
-    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        std::thread::scope(|scope| {
-            let inside = scope.spawn(|| {
-                let kind = Some(LinkNameSpaceType::Network);
-                move_into_link_name_space(self.0.as_fd(), kind).expect("enter");
-                work()
-            });
-            inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    }
-
     fn ip(&self, words: &str) -> String {
         let output = self.run(|| Command::new("ip").args(words.split(' ')).output()).expect("ip");
         assert!(output.status.success(), "ip {words}: {output:?}");
@@ -55,15 +35,14 @@ impl Namespace {
                 ("ipv6/conf/all/forwarding", "1"),
                 ("ipv6/conf/default/accept_dad", "0"),
             ] {
-                std::fs::write(format!("/proc/sys/net/{name}"), value).expect(name);
+                write_setting(name, value);
             }
         });
-        let place = format!("/proc/{}/fd/{}", std::process::id(), host.0.as_raw_fd());
+        let place = format!("/proc/{}/fd/{}", std::process::id(), host.as_fd().as_raw_fd());
         self.ip(&format!(
             "link add name p{number} up master lan type veth peer name eth0 netns {place}"
         ));
         host.ip(&format!("link set eth0 up address 02:00:00:00:00:0{number}"));
-        host.ip("link set lo up");
         host.ip(&format!("address add 192.0.2.{number}/24 dev eth0"));
         host.ip(&format!("address add fd00::{number}/64 dev eth0 nodad"));
         until("the link works", || {

@@ -312,6 +312,13 @@ impl Pipeline {
         &self.outside
     }
 
+    /// The same with the kinds that another pipeline over its store has read.
+    #[must_use]
+    pub fn with_registry(mut self, registry: Registry) -> Self {
+        self.registry = registry;
+        self
+    }
+
     /// The same over another store.
     #[must_use]
     pub fn with_store(mut self, store: Arc<dyn StoreHandle>) -> Self {

@@ -49,6 +49,8 @@ podium_types::switched_bugs! {
     DetachWhileInUse,
     /// A claim that is deleted goes while a pod has it.
     DropClaimInUse,
+    /// The bytes of a volume that is deleted are erased while its claim still has it.
+    EraseWithDeletedVolume,
     /// A node goes on announcing an address whatever becomes of it and of the endpoints.
     KeepUnfitAnnouncer,
 }

@@ -213,16 +213,8 @@ fn waits_for_itself(world: &World, object: &Object) -> bool {
 }
 
 pub(crate) fn remove_finalizer(object: &Object, finalizer: &str) -> Step {
-    let metadata = &object.metadata;
-    let left = metadata.finalizers.iter().filter(|present| *present != finalizer);
+    let left = object.metadata.finalizers.iter().filter(|present| *present != finalizer);
     let left: Vec<&String> = left.collect();
     let left = if left.is_empty() { None } else { Some(left) };
-    Step::Patch {
-        key: (*object.key).clone(),
-        subresource: None,
-        patch: json!({"metadata": {
-            "uid": metadata.uid, "resourceVersion": object.revision.to_string(),
-            "finalizers": left,
-        }}),
-    }
+    object.patch(None, json!({"metadata": {"finalizers": left}}))
 }

@@ -20,6 +20,7 @@
 //! - A claim that has had a volume gets no other.
 
 mod deleter;
+pub mod order;
 mod provisioner;
 mod resizer;
 mod snapshotter;
@@ -39,6 +40,7 @@ use crate::world::{Change, World};
 
 pub use deleter::Deleter;
 pub use provisioner::Provisioner;
+pub(crate) use provisioner::refusal;
 pub use resizer::Resizer;
 pub use snapshotter::Snapshotter;
 pub use steward::Steward;

@@ -77,14 +77,7 @@ impl Controller for RosterController {
             (Some(identities), Some(object)) => {
                 let is_true =
                     world.get::<PodRoster>(key).is_some_and(|it| it.identities == identities);
-                let metadata =
-                    json!({"uid": object.uid(), "resourceVersion": object.revision.to_string()});
-                let patch = || json!({"metadata": metadata, "identities": identities});
-                (!is_true).then(|| Step::Patch {
-                    key: key.clone(),
-                    subresource: None,
-                    patch: patch(),
-                })
+                (!is_true).then(|| object.patch(None, json!({"identities": identities})))
             }
         };
         Plan::of(step.into_iter().collect())

@@ -5,11 +5,11 @@
 
 use podium_types::k8s::api::rbac::v1::ClusterRole;
 use podium_types::kinds::rbac::cluster_role::gather;
-use podium_types::{Now, ObjectKey, Step};
+use podium_types::{Now, ObjectKey};
 use serde_json::json;
 
 use crate::controller::Controller;
-use crate::object::{Object, Typed};
+use crate::object::Typed;
 use crate::plan::Plan;
 use crate::world::{Change, World};
 
@@ -41,20 +41,9 @@ impl Controller for RoleAggregation {
         let present = role.rules.as_deref().unwrap_or_default();
         match gather(role, roles.into_iter()) {
             Some(rules) if rules != present && !object.terminating() => {
-                Plan::of(vec![write(object, &json!(rules))])
+                Plan::of(vec![object.patch(None, json!({"rules": rules}))])
             }
             _ => Plan::nothing(),
         }
-    }
-}
-
-fn write(role: &Object, rules: &serde_json::Value) -> Step {
-    Step::Patch {
-        key: (*role.key).clone(),
-        subresource: None,
-        patch: json!({
-            "metadata": {"uid": role.uid(), "resourceVersion": role.revision.to_string()},
-            "rules": rules,
-        }),
     }
 }

@@ -122,12 +122,5 @@ fn tell(
     });
     let others = others.into_iter().filter_map(|it| podium_types::to_value(it).ok());
     let conditions: Vec<Value> = others.chain([ready]).collect();
-    Some(Step::Patch {
-        key: (*object.key).clone(),
-        subresource: Some("status"),
-        patch: json!({
-            "metadata": {"uid": object.uid(), "resourceVersion": object.revision.to_string()},
-            "status": {"conditions": conditions},
-        }),
-    })
+    Some(object.patch(Some("status"), json!({"status": {"conditions": conditions}})))
 }

@@ -10,6 +10,7 @@ mod belief;
 mod routers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,14 +28,13 @@ use podium_types::kinds::podium::address_pool::Announce;
 use podium_types::kinds::podium::announcement::{Announcement, AnnouncementSpec, OFFER, Offer};
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
 use podium_types::{ObjectKey, Step};
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::watch;
 
 use self::belief::Belief;
 use self::routers::Routers;
 use crate::directory::Directory;
-use crate::follow::{Follower, Id, News, objects};
+use crate::follow::{Follower, Id, News, objects, take};
 use crate::heartbeat::Board;
 
 /// The addresses that this node is chosen for.
@@ -106,8 +106,8 @@ impl Announcer {
             }
             let rests = !known.is_in_use() && kernel.rests();
             tokio::select! {
-                news = given.next() => take(known.given.get_or_insert_default(), &news),
-                news = peers.next() => take(&mut known.peers, &news),
+                news = given.next() => take(known.given.get_or_insert_default(), &news, identity),
+                news = peers.next() => take(&mut known.peers, &news, identity),
                 news = nodes.next() => known.take_node(self.board.name(), &news),
                 holds = &mut confirming, if !confirming.is_terminated() => belief.answered(holds),
                 () = &mut offering, if !offering.is_terminated() => {}
@@ -232,25 +232,13 @@ pub(crate) fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTre
     tokio::spawn(async move {
         let mut given: BTreeMap<Id, Announcement> = BTreeMap::new();
         loop {
-            take(&mut given, &follower.next().await);
+            take(&mut given, &follower.next().await, identity);
             given.retain(|_, given| given.spec.service.is_none());
             let now: BTreeSet<IpAddr> = given.values().filter_map(Announcement::address).collect();
             sender.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
         }
     });
     receiver
-}
-
-fn take<T: DeserializeOwned>(known: &mut BTreeMap<Id, T>, news: &News) {
-    if matches!(news, News::All(_)) {
-        known.clear();
-    }
-    for (id, object) in objects(news) {
-        match object {
-            Some(object) => known.insert(id, object),
-            None => known.remove(&id),
-        };
-    }
 }
 
 fn drawn(mine: &Mine) -> Drawn {

@@ -11,7 +11,6 @@
 mod keeper;
 mod local;
 mod nfs;
-mod order;
 mod room;
 
 use std::path::Path;

@@ -26,6 +26,14 @@ pub(crate) struct Families {
 }
 
 impl Families {
+    /// Whether they have each family that the cluster has in this view.
+    pub(crate) fn have_all_of(&self, view: &View) -> bool {
+        match self.node_pods[..] {
+            [ipv4] => ipv6(view, ipv4).is_none(),
+            _ => true,
+        }
+    }
+
     fn of(ipv4: FamilyConfig, objects: &[Value]) -> Self {
         let both = || std::iter::once(ipv4).chain(ipv6_of(objects, ipv4.node_pods));
         let ranges = objects.iter().flat_map(service_cidr::ranges).map(as_link);

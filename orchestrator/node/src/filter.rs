@@ -86,6 +86,8 @@ async fn run(
     let mut pods = follow(resources::PODS);
     // A worker's mirror is no cluster without policies just because nobody has spoken to it yet.
     policies.next().await;
+    // Nor one without IPv6. The ranges are followed for as long as the node runs.
+    let _ = following.families.wait_for(|known| known.have_all_of(&store.local())).await;
     let mut keeper = Keeper::default();
     loop {
         let look = Look {

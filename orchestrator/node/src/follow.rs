@@ -1,6 +1,6 @@
 //! A part of the store, followed without gaps: everything there is, then every change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,8 +104,29 @@ fn all(view: &View, prefix: &str) -> Vec<Arc<Record>> {
     view.range(prefix).cloned().collect()
 }
 
-/// What is known but not in a new list of everything.
-pub(crate) fn stale<'a>(news: &News, known: impl Iterator<Item = &'a Id>) -> Vec<Id> {
+/// Keeps what `read` makes of each object that there is.
+pub(crate) fn take<T: DeserializeOwned, U>(
+    known: &mut BTreeMap<Id, U>,
+    news: &News,
+    read: impl Fn(T) -> U,
+) {
+    for (id, object) in with_gone::<T>(news, known.keys()) {
+        match object {
+            Some(object) => drop(known.insert(id, read(object))),
+            None => drop(known.remove(&id)),
+        }
+    }
+}
+
+/// The [`objects`] in the news, and before them as gone those that are known but not in a new list of everything.
+pub(crate) fn with_gone<'a, T: DeserializeOwned>(
+    news: &News,
+    known: impl Iterator<Item = &'a Id>,
+) -> Vec<(Id, Option<T>)> {
+    stale(news, known).into_iter().map(|id| (id, None)).chain(objects(news)).collect()
+}
+
+fn stale<'a>(news: &News, known: impl Iterator<Item = &'a Id>) -> Vec<Id> {
     let News::All(records) = news else { return Vec::new() };
     let there: BTreeSet<Id> = records.iter().filter_map(|record| id_of(&record.key)).collect();
     known.filter(|id| !there.contains(*id)).cloned().collect()

@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use self::catalogue::Catalogue;
-use crate::follow::{Follower, Id, News, objects, stale};
+use crate::follow::{Follower, Id, take};
 
 const DOMAIN: &str = "cluster.local";
 const PORT: u16 = 53;
@@ -63,12 +63,12 @@ async fn keep(
             news = services.next() => rename(&catalogue.take_services(&news), &catalogue, &names),
             news = slices.next() => rename(&catalogue.take_slices(&news), &catalogue, &names),
             news = ranges.next() => {
-                take(&mut known_ranges, &news, networks);
+                take(&mut known_ranges, &news, |it: Value| networks(&it));
                 let all = known_ranges.values().flatten().chain([&pods]);
                 names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
             }
             news = stubs.next() => {
-                take(&mut known_stubs, &news, stub_domain::nameservers);
+                take(&mut known_stubs, &news, |it: Value| stub_domain::nameservers(&it));
                 names.forward_to(&upstreams(&nameservers.borrow(), &known_stubs));
             }
             Ok(()) = nameservers.changed() => {
@@ -95,17 +95,6 @@ fn rename(touched: &BTreeSet<Id>, catalogue: &Catalogue, names: &Names) {
         match catalogue.names(id) {
             Some(service) => names.zone().replace(service),
             None => names.zone().remove(&id.0, &id.1),
-        }
-    }
-}
-
-/// Keeps what `read` makes of each object.
-fn take<T>(known: &mut BTreeMap<Id, T>, news: &News, read: impl Fn(&Value) -> T) {
-    let gone = stale(news, known.keys()).into_iter().map(|id| (id, None));
-    for (id, object) in gone.chain(objects::<Value>(news)) {
-        match object {
-            Some(object) => drop(known.insert(id, read(&object))),
-            None => drop(known.remove(&id)),
         }
     }
 }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::directory::Directory;
-use crate::follow::{Follower, Id, News, objects, stale};
+use crate::follow::{Follower, Id, News, with_gone};
 
 /// For each machine of the cluster, a node pauses this long before it tells a voter more: 10,000 nodes together tell it 33,000 times
 /// a second at most, as often as they beat, and three do not wait at all.
@@ -137,8 +137,7 @@ impl Progress {
         let mut known: BTreeSet<Id> = BTreeSet::new();
         loop {
             let news = nodes.next().await;
-            let gone = stale(&news, known.iter()).into_iter().map(|id| (id, None));
-            let changed: Vec<(Id, Option<Node>)> = gone.chain(objects(&news)).collect();
+            let changed = with_gone::<Node>(&news, known.iter());
             self.change(|tables| {
                 for (id, node) in changed {
                     tables.observe(&id.1, node.as_ref());

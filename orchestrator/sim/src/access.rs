@@ -63,6 +63,7 @@ pub(crate) fn pipeline(cluster: &Cluster, node: u16, store: Arc<dyn StoreHandle>
         config.pods = Some(PodRange { cidr, node_prefix: 24 });
     }
     Pipeline::new(store, Arc::new(NodeTime(node)), Arc::new(SeededIds), config)
+        .with_registry(cluster.registry(node))
 }
 
 /// One call of the API.

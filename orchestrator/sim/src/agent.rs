@@ -4,6 +4,7 @@
 //! containers, network and images. The host belongs to the machine, not to the node program: it survives when only the
 //! program is killed, and loses its sandboxes when power is lost.
 
+pub(crate) mod disks;
 mod effect;
 pub(crate) mod host;
 mod report;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use podium_api::registry::Registry;
 use podium_store::{LogLimits, Member, MemberId, Revision, Status, Store, StoreHandle, View, era};
 
 use crate::agent::host::{Host, Running};
@@ -123,6 +124,8 @@ struct Node {
     idle: bool,
     life: Option<Life>,
     store: Option<SimStore>,
+    /// The kinds that this life has read: each call has a pipeline of its own, and would read their definitions anew.
+    registry: Registry,
     /// Where beats go that arrive in this life.
     pulse: Option<Pulse>,
     /// The highest revision and term that this life has shown.
@@ -168,6 +171,7 @@ impl Cluster {
                 idle: false,
                 life: None,
                 store: None,
+                registry: Registry::default(),
                 pulse: None,
                 seen: Seen::default(),
             };
@@ -374,6 +378,11 @@ impl Cluster {
         self.lock().get(&node)?.store.clone()
     }
 
+    /// What the API of a node serves.
+    pub(crate) fn registry(&self, node: u16) -> Registry {
+        self.lock().get(&node).map(|node| node.registry.clone()).unwrap_or_default()
+    }
+
     /// The nodes that run.
     #[must_use]
     pub fn running(&self) -> Vec<u16> {
@@ -466,6 +475,7 @@ impl Cluster {
             let mut nodes = self.lock();
             let Some(slot) = nodes.get_mut(&node) else { return };
             slot.store = None;
+            slot.registry = Registry::default();
             slot.pulse = None;
             slot.meeting = None;
             slot.seen = Seen::default();

@@ -1,4 +1,4 @@
-//! What stands for the drivers of volumes, and for the part of a node that opens them. No bytes are kept: they speak the protocols.
+//! What stands for foreign drivers of volumes, and for the part of a node that opens them. No bytes are kept: they speak the protocols.
 //!
 //! Each looks now and then at the established history, and makes one call for all that it finds, through a network that fails. So they
 //! are slow, late and repeat themselves, as sidecars do.
@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::object::{annotation, finalizers, list_at, uid};
 use podium_types::storage::{self, PROVISIONED_BY, PROVISIONER, SELECTED_NODE};
 use serde_json::{Value, json};
 
 use crate::access::{Access, Outcome, Request};
+use crate::agent::disks::LOCAL;
 use crate::agent::drawn;
 use crate::cluster::Cluster;
 use crate::executor;
@@ -57,7 +59,7 @@ fn provision(rules: &Rules, key: &ObjectKey, claim: &Value) -> Option<Request> {
     let (driver, name) = (annotation(claim, PROVISIONER)?, format!("pvc-{}", uid(claim)));
     let is_made =
         rules.objects().contains_key(&ObjectKey::new(resources::PERSISTENT_VOLUMES, "", &name));
-    if is_made || !text(claim, "/spec/volumeName").is_empty() {
+    if driver == LOCAL_DRIVER || is_made || !text(claim, "/spec/volumeName").is_empty() {
         return None;
     }
     let mut object = volume(&name, driver, storage::class_of(claim));
@@ -79,9 +81,11 @@ fn provision(rules: &Rules, key: &ObjectKey, claim: &Value) -> Option<Request> {
     Some(Request::Create { resource: resources::PERSISTENT_VOLUMES, object })
 }
 
-/// Whatever is released goes: by its driver, or by an administrator.
+/// Whatever is released goes: by its driver, or by an administrator. The built-in driver sees to its own.
 fn delete(key: &ObjectKey, volume: &Value) -> Option<Request> {
-    let goes = text(volume, "/status/phase") == "Released" && !is_deleting(volume);
+    let goes = text(volume, "/status/phase") == "Released"
+        && !is_deleting(volume)
+        && text(volume, "/spec/csi/driver") != LOCAL_DRIVER;
     goes.then(|| Request::Delete {
         key: key.clone(),
         uid: Some(uid(volume).to_owned()),
@@ -159,7 +163,7 @@ pub(crate) fn unrest(rules: &Rules) -> Option<String> {
         |name: &String| rules.of("pods").any(|(_, pod)| storage::claims_of(pod).contains(name));
     let unbound = rules.of("persistentvolumeclaims").find(|(key, claim)| {
         text(claim, "/status/phase") != "Bound"
-            && (storage::class_of(claim) != "late" || is_needed(&key.name))
+            && (!["late", LOCAL].contains(&storage::class_of(claim)) || is_needed(&key.name))
     });
     let left = || {
         rules

@@ -21,6 +21,7 @@ pub(crate) fn unrest(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<Strin
         .or_else(|| records(rules, hosts))
         .or_else(|| endpoints(rules))
         .or_else(|| crate::drivers::unrest(rules))
+        .or_else(|| crate::agent::disks::unrest(rules, hosts))
         .or_else(|| balancer::unrest(rules))
 }
 

@@ -14,7 +14,7 @@ mod binding;
 mod life;
 mod quota;
 mod replicas;
-mod storage;
+pub(crate) mod storage;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};

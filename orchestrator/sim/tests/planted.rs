@@ -168,6 +168,7 @@ planted! {
     offer_released_volume: Claims 1, rule(" and is given to another");
     detach_while_in_use: Claims 1, rule(" has it open");
     drop_claim_in_use: Claims 1, rule(" is gone while ");
+    erase_with_deleted_volume: Claims 1, rule(" are erased, and it is there");
     keep_what_was_lent: Tenants 1, rule(" does not have its share");
     shrink_at_once: Tenants 1, rule("the autoscaler flaps");
     release_unseen: Forming 8, rule(" had accepted ");

@@ -233,7 +233,7 @@ const CAMPAIGNS: [Campaign; 29] = [
     },
     Campaign {
         name: "fuzz",
-        case: "a minute of libFuzzer for one of the eighteen parsers of bytes from outside, each in its turn",
+        case: "a minute of libFuzzer for one of the parsers of bytes from outside, each in its turn",
         round: 1,
         share: 2,
         program: Program::Make("fuzz"),

@@ -12,6 +12,7 @@ use podium_qemu_tests::story::Story;
 
 pub(crate) const STORIES: &[Story] = &[("a_csi_driver_serves_and_outlives_its_node", story)];
 
+const NAMESPACE: &str = "csi-test";
 const DRIVER: &str = include_str!("csi/driver.yaml");
 
 /// A database without rights, which can write only by its `fsGroup`.
@@ -68,6 +69,9 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 fn story() -> anyhow::Result<()> {
     let mut options = blank("disks-csi")?;
     (options.machines, options.expect) = (3, Some(1));
+    // The others are workers, and each would form a cluster of its own.
+    options.adjust = |config| config.cluster.voters = Some(1);
+    options.adjust_one = |machine, config| config.cluster.expect = Some(u32::from(machine == 0));
     let mut rig = Rig::boot(&options)?;
     life(&mut rig).with_context(|| {
         let logs = kubectl(&rig, "logs -l app=driver --prefix --tail=40 --ignore-errors");
@@ -82,7 +86,7 @@ fn life(rig: &mut Rig) -> anyhow::Result<()> {
     create(rig, DATABASE)?;
     let (pod, first) = database(rig, 0)?;
     println!("from claim to Running: {:.1}s", begun.elapsed().as_secs_f64());
-    let disk = format!("configmap/{}", field(rig, "pvc/data", ".spec.volumeName")?);
+    let disk = format!("configmap/{}", rig.field(NAMESPACE, "pvc/data", ".spec.volumeName")?);
     write(rig, &pod, &disk, "first")?;
     grow(rig, &pod, first)?;
 
@@ -103,7 +107,7 @@ fn life(rig: &mut Rig) -> anyhow::Result<()> {
         "create attach@{a} stage@{a} publish@{a} expand expand@{a} detach attach@{b} stage@{b} publish@{b} \
          unpublish@{a} unstage@{a} unpublish@{b} unstage@{b} detach"
     );
-    let history = field(rig, &disk, ".data.history")?.replace("machine-", "");
+    let history = rig.field(NAMESPACE, &disk, ".data.history")?.replace("machine-", "");
     ensure!(history == wanted, "the driver was asked\n  {history}\nand not\n  {wanted}");
     kubectl(rig, "delete pvc/data")?;
     until(rig, "pv,volumeattachments,volumesnapshotcontents", ".items[*].metadata.name", "")?;
@@ -131,7 +135,7 @@ fn install(rig: &mut Rig) -> anyhow::Result<()> {
 fn grow(rig: &mut Rig, pod: &str, machine: u16) -> anyhow::Result<()> {
     kubectl(rig, r#"patch pvc/data -p {"spec":{"resources":{"requests":{"storage":"8Mi"}}}}"#)?;
     until(rig, "pvc/data", ".status.capacity.storage", "8Mi")?;
-    let seen = shell(rig, pod, "df -Pk /data | awk 'END {print $2}'")?;
+    let seen = rig.strict_shell(NAMESPACE, pod, "df -Pk /data | awk 'END {print $2}'")?;
     ensure!(seen == "8192", "the pod has {seen} KiB");
     let page = format!("get --raw /api/v1/nodes/{}/proxy/stats/summary", machine_name(machine));
     rig.until("the claim in the node's summary", |rig| {
@@ -153,7 +157,7 @@ fn lose(rig: &mut Rig, machine: u16) -> anyhow::Result<u16> {
         r#".status.conditions[?(@.type=="Ready")].status"#,
         "Unknown",
     )?;
-    let attached = field(rig, "volumeattachments", ".items[*].spec.nodeName")?;
+    let attached = rig.field(NAMESPACE, "volumeattachments", ".items[*].spec.nodeName")?;
     ensure!(
         attached.contains(&name),
         "nobody has said that {name} is off, and it has lost its volume"
@@ -161,7 +165,7 @@ fn lose(rig: &mut Rig, machine: u16) -> anyhow::Result<u16> {
     kubectl(rig, &format!("taint node {name} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"))?;
     let (pod, heir) = database(rig, machine)?;
     println!("from the power cut to Running elsewhere: {:.1}s", begun.elapsed().as_secs_f64());
-    let row = shell(rig, &pod, "cat /data/row")?;
+    let row = rig.strict_shell(NAMESPACE, &pod, "cat /data/row")?;
     ensure!(row == "second", "the database finds {row:?}");
     rig.cluster.machine(machine).power_on()?;
     kubectl(rig, &format!("taint node {name} {OUT_OF_SERVICE}-"))?;
@@ -183,31 +187,22 @@ fn database(rig: &mut Rig, not_on: u16) -> anyhow::Result<(String, u16)> {
 
 /// Writes a row, and waits until the driver has it.
 fn write(rig: &mut Rig, pod: &str, disk: &str, row: &str) -> anyhow::Result<()> {
-    shell(rig, pod, &format!("printf {row} > /data/row"))?;
+    rig.strict_shell(NAMESPACE, pod, &format!("printf {row} > /data/row"))?;
     until(rig, disk, ".data.files", &format!(r#"{{"row": "{row}"}}"#))
 }
 
 fn kubectl(rig: &Rig, line: &str) -> anyhow::Result<String> {
-    let arguments: Vec<&str> = ["-n", "csi-test"].into_iter().chain(line.split(' ')).collect();
-    Ok(rig.kubectl.run(&arguments)?.trim().to_owned())
+    let arguments: Vec<&str> = line.split(' ').collect();
+    Ok(rig.kubectl_in(NAMESPACE, &arguments)?.trim().to_owned())
 }
 
 fn create(rig: &Rig, manifest: &str) -> anyhow::Result<()> {
-    rig.kubectl.feed(&["-n", "csi-test", "create", "-f", "-"], manifest).map(drop)
-}
-
-fn shell(rig: &Rig, pod: &str, script: &str) -> anyhow::Result<String> {
-    let said = rig.kubectl.run(&["-n", "csi-test", "exec", pod, "--", "sh", "-ec", script])?;
-    Ok(said.trim().to_owned())
-}
-
-fn field(rig: &Rig, object: &str, path: &str) -> anyhow::Result<String> {
-    kubectl(rig, &format!("get {object} -o jsonpath={{{path}}}"))
+    rig.kubectl.feed(&["-n", NAMESPACE, "create", "-f", "-"], manifest).map(drop)
 }
 
 fn until(rig: &mut Rig, object: &str, path: &str, wanted: &str) -> anyhow::Result<()> {
     rig.until(&format!("{path} of {object} to be {wanted:?}"), |rig| {
-        let found = field(rig, object, path)?;
+        let found = rig.field(NAMESPACE, object, path)?;
         ensure!(found == wanted, "it is {found:?}");
         Ok(Some(()))
     })

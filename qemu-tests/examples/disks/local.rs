@@ -4,7 +4,6 @@ mod database;
 mod figures;
 mod nfs;
 
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use podium_qemu_tests::story::Story;
 
 pub(crate) const STORIES: &[Story] = &[
@@ -12,17 +11,6 @@ pub(crate) const STORIES: &[Story] = &[
     ("an_nfs_server_goes_away_and_comes_back", nfs::story),
     ("local_figures", figures::story),
 ];
-
-fn wait_ready(rig: &Rig, pods: &[&str]) -> anyhow::Result<()> {
-    rig.kubectl
-        .run(&[&["wait", "--for=condition=Ready", POD_LIMIT, "pods"], pods].concat())
-        .map(drop)
-}
-
-/// In the container `shell`.
-fn shell(rig: &Rig, pod: &str, script: &str) -> anyhow::Result<String> {
-    Ok(rig.kubectl.run(&["exec", pod, "-c", "shell", "--", "sh", "-ec", script])?.trim().to_owned())
-}
 
 /// A claim of the default class.
 fn claim(name: &str, size: &str) -> String {

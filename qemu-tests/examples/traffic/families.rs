@@ -5,8 +5,8 @@ use std::time::Instant;
 use anyhow::ensure;
 use podium_init::config::document::{Document, Link, Network, Port};
 use podium_qemu_tests::links::{End, LinkFault, Path};
-use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, blank, project};
-use podium_qemu_tests::story::Story;
+use podium_qemu_tests::scenario::{Rig, Scenario, blank, client_on};
+use podium_qemu_tests::story::{Story, print_time};
 
 pub(crate) const STORIES: &[Story] =
     &[("changing-network", a_network_changes_under_way), ("ipv6-alone", a_machine_has_ipv6_alone)];
@@ -21,23 +21,10 @@ fn a_network_changes_under_way() -> anyhow::Result<()> {
     (options.machines, options.wiring.ipv6) = (2, true);
     let mut rig = Rig::boot(&options)?;
     rig.kubectl = rig.kubectl_of(0)?;
-    add_ipv6(&rig)?;
-    rig.apply(&format!("{}---{}", shell("client", "n1"), shell("far", "n2")))?;
-    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod", "--all", POD_LIMIT])?;
+    rig.add_ipv6()?;
+    rig.apply(&format!("{}---{}", client_on("client", "n1"), client_on("far", "n2")))?;
+    rig.wait_for_pods("default", &["--all"])?;
     rig.run(&SCENARIOS)
-}
-
-fn add_ipv6(rig: &Rig) -> anyhow::Result<()> {
-    let example = project().join("examples/ipv6.yaml");
-    rig.kubectl.run(&["apply", "-f", &example.display().to_string()]).map(drop)
-}
-
-fn shell(name: &str, node: &str) -> String {
-    CLIENT.replace("client", name).replace("spec:", &format!("spec:\n  nodeName: {node}"))
-}
-
-fn get(rig: &Rig, object: &str, path: &str) -> anyhow::Result<String> {
-    rig.kubectl.run(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
 }
 
 /// Waits until a packet in several pieces comes back from two addresses, one of each family.
@@ -52,7 +39,7 @@ fn reach(rig: &mut Rig, addresses: &[&str]) -> anyhow::Result<()> {
 }
 
 fn reach_far(rig: &mut Rig) -> anyhow::Result<()> {
-    let addresses = get(rig, "pod/far", ".status.podIPs[*].ip")?;
+    let addresses = rig.field("default", "pod/far", ".status.podIPs[*].ip")?;
     reach(rig, &addresses.split_whitespace().collect::<Vec<_>>())
 }
 
@@ -63,37 +50,31 @@ fn wait_for_mtu(rig: &mut Rig, pod: &str, bytes: &str) -> anyhow::Result<()> {
     })
 }
 
-fn tell(rig: &Rig, what: &str, since: Instant) {
-    let seconds = since.elapsed().as_secs_f64();
-    let factor = f64::from(rig.cluster.accelerator().0.timings_factor());
-    println!("{what} after {seconds:.1}s (real timings {:.1}s)", seconds / factor);
-}
-
 fn a_narrow_link_comes_and_goes(rig: &mut Rig) -> anyhow::Result<()> {
     let path = Path { from: End::Machine(0), to: Some(End::Machine(1)), one_way: false };
     for (fault, bytes) in [(LinkFault::Mtu(path, 1400), "1340"), (LinkFault::Heal(None), "1440")] {
         rig.cluster.change_links(&fault)?;
         let begun = Instant::now();
         ["client", "far"].into_iter().try_for_each(|pod| wait_for_mtu(rig, pod, bytes))?;
-        tell(rig, &format!("pods have an MTU of {bytes}"), begun);
+        print_time(rig, &format!("pods have an MTU of {bytes}"), begun);
         reach_far(rig)?;
     }
     Ok(())
 }
 
 fn a_machine_gets_another_address(rig: &mut Rig) -> anyhow::Result<()> {
-    let container = get(rig, "pod/far", ".status.containerStatuses[0].containerID")?;
+    let container = rig.field("default", "pod/far", ".status.containerStatuses[0].containerID")?;
     let address = rig.cluster.readdress_under_way(1)?.to_string();
     rig.wait_for_line(1, &[&format!("address {address} on")])?;
     let begun = Instant::now();
     reach_far(rig)?;
-    tell(rig, "its pod is reached", begun);
+    print_time(rig, "its pod is reached", begun);
     rig.until("the pod to know where it is", |rig| {
-        Ok((get(rig, "pod/far", ".status.hostIP")? == address).then_some(()))
+        Ok((rig.field("default", "pod/far", ".status.hostIP")? == address).then_some(()))
     })?;
     rig.until("a shell in it", |rig| rig.kubectl.run(&["exec", "far", "--", "true"]).map(Some))?;
-    tell(rig, "the cluster knows", begun);
-    let now = get(rig, "pod/far", ".status.containerStatuses[0].containerID")?;
+    print_time(rig, "the cluster knows", begun);
+    let now = rig.field("default", "pod/far", ".status.containerStatuses[0].containerID")?;
     ensure!(now == container, "its container was {container}, and is {now}");
     Ok(())
 }
@@ -119,10 +100,10 @@ fn a_machine_has_ipv6_alone() -> anyhow::Result<()> {
     (options.machines, options.expect, options.adjust_one) = (2, Some(1), with_ipv6_alone);
     let mut rig = Rig::boot(&options)?;
     rig.kubectl = rig.kubectl_of(0)?;
-    add_ipv6(&rig)?;
-    rig.apply(&shell("client", "n1"))?;
-    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
-    let endpoint = get(&rig, "machine/n2", ".spec.endpoint")?;
+    rig.add_ipv6()?;
+    rig.apply(&client_on("client", "n1"))?;
+    rig.wait_for_pods("default", &["client"])?;
+    let endpoint = rig.field("default", "machine/n2", ".spec.endpoint")?;
     ensure!(endpoint == "[fd77::11]:51820", "n2 is at {endpoint}");
     wait_for_mtu(&mut rig, "client", "1420")?;
     reach(&mut rig, &["10.244.1.1", "fd00:10:244::af4:101"])

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, blank, project};
+use podium_qemu_tests::scenario::{Rig, blank};
 use podium_qemu_tests::story::Story;
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ fn pod(number: usize) -> Value {
 
 /// Gives the addresses of each.
 fn start_pods(rig: &mut Rig) -> anyhow::Result<Vec<Vec<IpAddr>>> {
-    rig.apply(&std::fs::read_to_string(project().join("examples/ipv6.yaml"))?)?;
+    rig.add_ipv6()?;
     rig.until("both nodes to have IPv6", |rig| {
         let nodes = rig.list("/api/v1/nodes")?;
         Ok(nodes.iter().all(|node| node["spec"]["podCIDRs"][1].is_string()).then_some(()))
@@ -51,16 +51,9 @@ fn start_pods(rig: &mut Rig) -> anyhow::Result<Vec<Vec<IpAddr>>> {
         |name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
     rig.apply(&list(NAMESPACES.map(namespace).into_iter().chain((0..PODS).map(pod))))?;
     let addresses = |number| {
-        let (name, namespace) = (format!("pod/pod{number}"), namespace_of(number));
-        rig.kubectl.run(&["wait", "-n", namespace, "--for=condition=Ready", &name, POD_LIMIT])?;
-        let said = rig.kubectl.run(&[
-            "get",
-            "-n",
-            namespace,
-            &name,
-            "-o",
-            "jsonpath={.status.podIPs[*].ip}",
-        ])?;
+        let (name, namespace) = (format!("pod{number}"), namespace_of(number));
+        rig.wait_for_pods(namespace, &[&name])?;
+        let said = rig.field(namespace, &format!("pod/{name}"), ".status.podIPs[*].ip")?;
         let addresses: Vec<IpAddr> =
             said.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
         ensure!(addresses.len() == 2, "{name} has {said}");
@@ -93,9 +86,7 @@ fn reached(rig: &Rig, number: usize, servers: &[IpAddr]) -> anyhow::Result<BTree
     let script = format!(
         "for h in {hosts}; do for p in {ports}; do (nc -w 3 $h $p </dev/null >/dev/null && echo $h $p) & done; done; wait"
     );
-    let pod = format!("pod{number}");
-    let said =
-        rig.kubectl.run(&["exec", "-n", namespace_of(number), &pod, "--", "sh", "-c", &script])?;
+    let said = rig.shell(namespace_of(number), &format!("pod{number}"), &script)?;
     Ok(said.lines().map(str::to_owned).collect())
 }
 

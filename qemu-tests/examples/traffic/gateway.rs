@@ -20,14 +20,7 @@ fn no_visitor_of_the_gateway_notices() -> anyhow::Result<()> {
     let mut rig = Rig::boot(&options)?;
     rig.apply(SHOP)?;
     let certificate = rig.certify_shop()?;
-    rig.kubectl.run(&[
-        "-n",
-        "gateway",
-        "wait",
-        "--for=condition=Ready",
-        "pod/inspector",
-        POD_LIMIT,
-    ])?;
+    rig.wait_for_pods("gateway", &["inspector"])?;
     let visitors = [rig.visit(0, &certificate)?, rig.visit(1, &certificate)?];
     let is_over = &AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -83,18 +76,10 @@ fn renew(rig: &mut Rig) -> anyhow::Result<()> {
 
 /// Until the old pod is gone.
 fn roll_out(rig: &mut Rig, word: &str) -> anyhow::Result<()> {
-    rig.kubectl.run(&[
-        "-n",
-        "gateway",
-        "set",
-        "env",
-        "deployment/shop",
-        &format!("WORD={word}"),
-    ])?;
-    rig.kubectl.run(&["-n", "gateway", "rollout", "status", "deployment/shop", POD_LIMIT])?;
+    rig.kubectl_in("gateway", &["set", "env", "deployment/shop", &format!("WORD={word}")])?;
+    rig.kubectl_in("gateway", &["rollout", "status", "deployment/shop", POD_LIMIT])?;
     rig.until("the old pod to be gone", |rig| {
-        let pods =
-            rig.kubectl.run(&["-n", "gateway", "get", "pods", "-l", "app=shop", "-o", "name"])?;
+        let pods = rig.kubectl_in("gateway", &["get", "pods", "-l", "app=shop", "-o", "name"])?;
         Ok((pods.lines().count() == 1).then_some(()))
     })
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::links::{End, LinkFault, Path, machine_name};
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank};
-use podium_qemu_tests::story::Story;
+use podium_qemu_tests::scenario::{Rig, Scenario, blank};
+use podium_qemu_tests::story::{Story, print_time};
 use podium_qemu_tests::wiring::Subnet;
 
 pub(crate) const STORIES: &[Story] = &[("subnets", four_machines_on_three_subnets)];
@@ -35,7 +35,7 @@ fn four_machines_on_three_subnets() -> anyhow::Result<()> {
     ];
     let mut rig = Rig::boot(&options)?;
     rig.apply(&ALL.map(server).join("---"))?;
-    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod", "--all", POD_LIMIT])?;
+    rig.wait_for_pods("default", &["--all"])?;
     rig.run(&SCENARIOS)
 }
 
@@ -72,7 +72,7 @@ fn reaches(rig: &mut Rig, from: u16, to: u16) -> anyhow::Result<()> {
     let script = format!(
         "ping -c 1 -W 20 -s 4000 {address} >&2 && timeout 60 wget -qO- http://{to}/large | wc -c"
     );
-    let said = rig.kubectl.run(&["exec", &from, "--", "sh", "-c", &script]);
+    let said = rig.shell("default", &from, &script);
     let said = said.with_context(|| format!("from {from} to {to}"))?;
     ensure!(said.trim() == ANSWER_BYTES.to_string(), "{from} has {said} bytes of {to}");
     Ok(())
@@ -88,25 +88,21 @@ fn all_reach_each_other(rig: &mut Rig) -> anyhow::Result<()> {
 fn a_narrow_link_is_found(rig: &mut Rig) -> anyhow::Result<()> {
     let path = Path { from: End::Machine(NARROW), to: None, one_way: false };
     rig.cluster.change_links(&LinkFault::Mtu(path, 1400))?;
-    let (begun, factor) = (Instant::now(), f64::from(rig.cluster.accelerator().0.timings_factor()));
-    let tell = |what: &str| {
-        let seconds = begun.elapsed().as_secs_f64();
-        println!("{what} after {seconds:.1}s (real timings {:.1}s)", seconds / factor);
-    };
+    let begun = Instant::now();
     // Asked of a machine with a good link.
     let kubectl = rig.kubectl_of(0)?;
     rig.until("the link to be named", |_| {
         let sizes = kubectl.run(&["get", "machines", "-o", "jsonpath={..spec.pathMTU}"])?;
         Ok((!sizes.trim().is_empty()).then_some(()))
     })?;
-    tell("named");
+    print_time(rig, "named", begun);
     for name in ALL.map(machine_name) {
         rig.until("smaller packets", |_| {
             let mtu = kubectl.run(&["exec", &name, "--", "cat", "/sys/class/net/eth0/mtu"])?;
             Ok((mtu.trim() == "1340").then_some(()))
         })?;
     }
-    tell("all pods send packets that fit");
+    print_time(rig, "all pods send packets that fit", begun);
     Ok(())
 }
 

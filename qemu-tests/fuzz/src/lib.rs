@@ -25,7 +25,7 @@ pub struct Target {
 }
 
 /// All of them, in the order in which a campaign takes them.
-pub const TARGETS: [Target; 19] = [
+pub const TARGETS: [Target; 20] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
     Target { name: "address", read: podium_api::http::fuzz::address, seeds: seeds::addresses },
@@ -47,6 +47,7 @@ pub const TARGETS: [Target; 19] = [
     Target { name: "slots", read: podium_init::slots::fuzz, seeds: seeds::slots },
     Target { name: "firmware", read: firmware, seeds: seeds::discoveries },
     Target { name: "router", read: router, seeds: seeds::routers },
+    Target { name: "path", read: path, seeds: seeds::paths },
     Target { name: "file", read: file, seeds: seeds::files },
     Target {
         name: "definition",
@@ -69,6 +70,14 @@ fn router(bytes: &[u8]) {
     if session.hear(bytes, Duration::ZERO).is_ok() {
         let routes = [([192, 0, 2, 7].into(), podium_announce::bgp::Path::default())].into();
         let _ = (session.advance(&routes, Duration::from_secs(2)), session.next_wake());
+    }
+}
+
+/// What a visitor asks the gateway for. A backend that makes the normal form of it once more reads the same.
+fn path(bytes: &[u8]) {
+    use podium_gateway::path::normal;
+    if let Some(once) = std::str::from_utf8(bytes).ok().and_then(normal) {
+        assert_eq!(normal(&once).as_ref(), Some(&once));
     }
 }
 

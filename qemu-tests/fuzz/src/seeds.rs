@@ -41,6 +41,10 @@ pub(crate) fn routers() -> Vec<Vec<u8>> {
     vec![[open, session.take_output()].concat()]
 }
 
+pub(crate) fn paths() -> Vec<Vec<u8>> {
+    ["/a/./b/../%63//d/", "/%2e%2E/a%2fb%20c;d"].map(Vec::from).into()
+}
+
 pub(crate) fn patches() -> Vec<Vec<u8>> {
     let texts = [
         r#"{"metadata":{"name":"a"}}\[{"op":"add","path":"/metadata/labels","value":{"a":"b"}}]"#,

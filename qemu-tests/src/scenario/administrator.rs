@@ -1,7 +1,6 @@
 //! What an administrator does with `podium` itself.
 
 use std::ffi::OsStr;
-use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -65,8 +64,7 @@ impl Rig {
         let line = self
             .wait_for_line(machine, &[&format!("`podium machine {command} "), "--fingerprint"])?;
         let fingerprint = line.trim_end_matches('`').rsplit(' ').next().unwrap_or_default();
-        let there = SocketAddrV4::new(self.cluster.address(machine), SETUP_PORT);
-        Ok([self.cluster.switch().forward(0, there)?.to_string(), fingerprint.to_owned()])
+        Ok([self.way_to(machine, SETUP_PORT)?.to_string(), fingerprint.to_owned()])
     }
 
     /// A file with the cluster's config, and these lines behind it.

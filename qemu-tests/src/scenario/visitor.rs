@@ -1,7 +1,7 @@
 //! Somebody outside who asks the gateway for `shop.example.org` over TLS, again and again on one connection; and the shop.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddrV4, TcpStream};
+use std::net::TcpStream;
 
 use anyhow::{Context as _, ensure};
 use rustls::pki_types::CertificateDer;
@@ -85,8 +85,7 @@ impl Rig {
     /// The script, or kubectl, failed.
     pub fn inspect(&self, script: &str) -> anyhow::Result<String> {
         let find = "gateway=$(grep -ls '^Uid:.65480' /proc/[0-9]*/status | cut -d/ -f3)";
-        let script = format!("{find}; {script}");
-        self.kubectl.run(&["-n", "gateway", "exec", "inspector", "--", "sh", "-c", &script])
+        self.shell("gateway", "inspector", &format!("{find}; {script}"))
     }
 
     /// Waits until a machine shows this certificate, and the shop answers there.
@@ -98,8 +97,7 @@ impl Rig {
         machine: u16,
         shown: &CertificateDer<'static>,
     ) -> anyhow::Result<Visitor> {
-        let inside = SocketAddrV4::new(self.cluster.address(machine), 443);
-        let outside = self.cluster.switch().forward(0, inside)?;
+        let outside = self.way_to(machine, 443)?;
         let mut roots = RootCertStore::empty();
         roots.add(shown.clone())?;
         let config =

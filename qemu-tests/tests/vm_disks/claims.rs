@@ -71,15 +71,15 @@ fn a_name_finds_its_bytes_and_claims_go_with_their_owners(rig: &mut Rig) -> anyh
     rig.apply(DATABASE)?;
     let first = first_words(rig)?;
     ensure!(first == "kept fresh", "{first}");
-    let claims = within(rig, &["get", "pvc", "--no-headers"])?;
+    let claims = rig.kubectl_in("claims", &["get", "pvc", "--no-headers"])?;
     let is_served = |row: &str| row.contains("Bound") && row.contains("local");
     ensure!(claims.lines().filter(|row| is_served(row)).count() == 2, "{claims}");
 
-    within(rig, &["delete", "pod", "db-0", POD_LIMIT])?;
+    rig.kubectl_in("claims", &["delete", "pod", "db-0", POD_LIMIT])?;
     let second = first_words(rig)?;
     ensure!(second == "kept kept fresh", "{second}");
 
-    within(rig, &["delete", "statefulset", "db"])?;
+    rig.kubectl_in("claims", &["delete", "statefulset", "db"])?;
     rig.until("the claims and their volumes to go", |rig| {
         let volumes = rig.kubectl.run(&[
             "get",
@@ -92,14 +92,10 @@ fn a_name_finds_its_bytes_and_claims_go_with_their_owners(rig: &mut Rig) -> anyh
     rig.kubectl.run(&["delete", "namespace", "claims", "--wait=false"]).map(drop)
 }
 
-fn within(rig: &Rig, arguments: &[&str]) -> anyhow::Result<String> {
-    rig.kubectl.run(&[&["-n", "claims"], arguments].concat())
-}
-
 /// What the pod has found in its volumes.
 fn first_words(rig: &mut Rig) -> anyhow::Result<String> {
     rig.until("db-0 to tell what it has found", |rig| {
-        let log = within(rig, &["logs", "db-0"])?;
+        let log = rig.kubectl_in("claims", &["logs", "db-0"])?;
         Ok(Some(log.trim().to_owned()).filter(|log| !log.is_empty()))
     })
 }

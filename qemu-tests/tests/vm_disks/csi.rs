@@ -92,20 +92,16 @@ spec:
 ";
 
 fn kubectl(rig: &Rig, arguments: &[&str]) -> anyhow::Result<String> {
-    Ok(rig.kubectl.run(&[&["-n", "csi"], arguments].concat())?.trim().to_owned())
-}
-
-fn in_driver(rig: &Rig, script: &str) -> anyhow::Result<String> {
-    kubectl(rig, &["exec", "driver", "--", "sh", "-ec", script])
+    Ok(rig.kubectl_in("csi", arguments)?.trim().to_owned())
 }
 
 fn a_driver_finds_the_paths_that_its_manifest_names(rig: &mut Rig) -> anyhow::Result<()> {
     rig.until("the pods", |rig| rig.apply(PODS).map(Some))?;
-    kubectl(rig, &["wait", "--for=condition=Ready", POD_LIMIT, "pod/driver"])?;
+    rig.wait_for_pods("csi", &["driver"])?;
     // Only in the machine's own /dev do disks appear that are attached later.
     let script = "test -d /var/lib/kubelet/pods; test -c /dev/null; test -d /sys/block; \
         awk '$2 == \"/dev\" {kind = $3} END {print kind}' /proc/mounts";
-    let kind = in_driver(rig, script)?;
+    let kind = rig.strict_shell("csi", "driver", script)?;
     ensure!(kind == "devtmpfs", "its /dev is a {kind}");
     Ok(())
 }
@@ -113,13 +109,14 @@ fn a_driver_finds_the_paths_that_its_manifest_names(rig: &mut Rig) -> anyhow::Re
 fn what_a_driver_mounts_reaches_a_pod(rig: &mut Rig) -> anyhow::Result<()> {
     let mount = "cd /var/lib/kubelet/plugins; mkdir test; mount -t tmpfs disk test; \
         umask 077; mkdir test/part; echo mounted > test/part/row";
-    in_driver(rig, mount)?;
+    rig.strict_shell("csi", "driver", mount)?;
     rig.apply(READER)?;
     kubectl(rig, &["wait", "--for=jsonpath={.status.phase}=Succeeded", POD_LIMIT, "pod/reader"])?;
     let row = kubectl(rig, &["logs", "reader"])?;
     ensure!(row == "mounted", "the pod has read {row:?}");
     kubectl(rig, &["delete", "pod/reader"])?;
-    in_driver(rig, "cd /var/lib/kubelet/plugins; umount test; rmdir test").map(drop)
+    rig.strict_shell("csi", "driver", "cd /var/lib/kubelet/plugins; umount test; rmdir test")
+        .map(drop)
 }
 
 fn a_pod_whose_driver_is_missing_says_so_and_can_be_deleted(rig: &mut Rig) -> anyhow::Result<()> {

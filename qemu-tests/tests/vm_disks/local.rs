@@ -93,22 +93,14 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: restored}}]
 ";
 
-fn kubectl(rig: &Rig, arguments: &[&str]) -> anyhow::Result<String> {
-    rig.kubectl.run(&[&["-n", "local"], arguments].concat())
-}
-
-fn shell(rig: &Rig, pod: &str, script: &str) -> anyhow::Result<String> {
-    Ok(kubectl(rig, &["exec", pod, "--", "sh", "-ec", script])?.trim().to_owned())
-}
-
 /// Any scenario may be the first.
 fn stage(rig: &mut Rig) -> anyhow::Result<()> {
-    if kubectl(rig, &["get", "pod", "writer"]).is_ok() {
+    if rig.kubectl_in("local", &["get", "pod", "writer"]).is_ok() {
         return Ok(());
     }
     rig.apply(STAGE)?;
     rig.until("the namespace's account", |rig| rig.apply(PODS).map(Some))?;
-    kubectl(rig, &["wait", "--for=condition=Ready", "pod/writer", "pod/files", POD_LIMIT]).map(drop)
+    rig.wait_for_pods("local", &["writer", "files"])
 }
 
 fn a_full_local_volume_harms_no_other(rig: &mut Rig) -> anyhow::Result<()> {
@@ -116,7 +108,7 @@ fn a_full_local_volume_harms_no_other(rig: &mut Rig) -> anyhow::Result<()> {
     let script = "dd if=/dev/zero of=/small/all bs=1M count=17 2>&1 | grep -c 'No space left'
         dd if=/dev/zero of=/data/some bs=1M count=4 conv=fsync 2>/dev/null
         echo raw | dd of=/dev/raw conv=fsync 2>/dev/null; head -n 1 /dev/raw; blockdev --getsize64 /dev/raw";
-    let said = shell(rig, "writer", script)?;
+    let said = rig.strict_shell("local", "writer", script)?;
     ensure!(said == "1\nraw\n4194304", "{said}");
     Ok(())
 }
@@ -124,32 +116,32 @@ fn a_full_local_volume_harms_no_other(rig: &mut Rig) -> anyhow::Result<()> {
 fn a_local_volume_grows_under_load(rig: &mut Rig) -> anyhow::Result<()> {
     stage(rig)?;
     let more = r#"{"spec": {"resources": {"requests": {"storage": "320Mi"}}}}"#;
-    kubectl(rig, &["patch", "pvc/data", "pvc/raw", "-p", more])?;
+    rig.kubectl_in("local", &["patch", "pvc/data", "pvc/raw", "-p", more])?;
     let grown = "--for=jsonpath={.status.capacity.storage}=320Mi";
-    kubectl(rig, &["wait", grown, "pvc/data", "pvc/raw", POD_LIMIT])?;
+    rig.kubectl_in("local", &["wait", grown, "pvc/data", "pvc/raw", POD_LIMIT])?;
     // The pod ends at the first write that fails.
     let script = "fallocate -l 250M /data/large; rm /data/large; rm /data/rounds
         until test -s /data/rounds; do sleep 0.1; done; blockdev --getsize64 /dev/raw";
-    let said = shell(rig, "writer", script)?;
+    let said = rig.strict_shell("local", "writer", script)?;
     ensure!(said == (320 << 20).to_string(), "{said}");
     Ok(())
 }
 
 fn a_local_snapshot_is_restored(rig: &mut Rig) -> anyhow::Result<()> {
     stage(rig)?;
-    shell(rig, "writer", "echo monday > /data/day")?;
+    rig.strict_shell("local", "writer", "echo monday > /data/day")?;
     rig.apply(SNAPSHOT)?;
-    kubectl(
-        rig,
+    rig.kubectl_in(
+        "local",
         &["wait", "--for=jsonpath={.status.readyToUse}=true", "volumesnapshot/monday", POD_LIMIT],
     )?;
-    shell(rig, "writer", "echo tuesday > /data/day; sync /data/day")?;
+    rig.strict_shell("local", "writer", "echo tuesday > /data/day; sync /data/day")?;
     rig.apply(RESTORE)?;
     let phase = rig.until("the reader's end", |rig| {
-        let phase = kubectl(rig, &["get", "pod/reader", "-o=jsonpath={.status.phase}"])?;
+        let phase = rig.field("local", "pod/reader", ".status.phase")?;
         Ok(Some(phase).filter(|it| it == "Succeeded" || it == "Failed"))
     })?;
-    let said = kubectl(rig, &["logs", "reader"])?;
+    let said = rig.kubectl_in("local", &["logs", "reader"])?;
     ensure!(phase == "Succeeded" && said == "monday\n", "{phase}: {said}");
     Ok(())
 }
@@ -161,19 +153,19 @@ fn local_files_go_with_their_claims(rig: &mut Rig) -> anyhow::Result<()> {
         .iter()
         .filter(|it| it["spec"]["claim"].as_str().is_some_and(|it| it.starts_with("local/")));
     let names: Vec<&str> = ours.filter_map(|it| it["metadata"]["name"].as_str()).collect();
-    let before = shell(rig, "files", "ls /files")?;
+    let before = rig.strict_shell("local", "files", "ls /files")?;
     ensure!(
         names.len() >= 3 && names.iter().all(|name| before.contains(name)),
         "{names:?} in {before}"
     );
-    kubectl(rig, &["delete", "pods", "-l", "has=claims", "--wait=false"])?;
-    kubectl(rig, &["delete", "pvc,volumesnapshot", "--all", "--wait=false"])?;
+    rig.kubectl_in("local", &["delete", "pods", "-l", "has=claims", "--wait=false"])?;
+    rig.kubectl_in("local", &["delete", "pvc,volumesnapshot", "--all", "--wait=false"])?;
     rig.until("the volumes' end", |rig| {
         let left = rig.kubectl.run(&["get", "allotments,pv", "-o=name"])?;
         Ok((!names.iter().any(|name| left.contains(name))).then_some(()))
     })?;
-    let after = shell(
-        rig,
+    let after = rig.strict_shell(
+        "local",
         "files",
         "ls /files /files/open; cat /sys/block/loop*/loop/backing_file 2>/dev/null || true",
     )?;

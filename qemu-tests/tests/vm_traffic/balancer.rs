@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, http_get};
+use podium_qemu_tests::scenario::{Rig, Scenario, http_get};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[("a pool gives addresses to a Service and to the API", a_pool_gives_addresses)];
@@ -71,15 +71,7 @@ fn a_pool_gives_addresses(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn the_service_is_reached(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.kubectl.run(&[
-        "-n",
-        "balancer",
-        "wait",
-        "--for=condition=Ready",
-        "pod",
-        "--all",
-        POD_LIMIT,
-    ])?;
+    rig.wait_for_pods("balancer", &["--all"])?;
     let outside = rig.cluster.switch().forward(0, SocketAddrV4::new(WEB, 80))?;
     let answer = rig.until("an answer at the pool's address", |_| {
         Ok(Some(http_get(outside, "/cgi-bin/who")?).filter(|it| it.contains("from ")))
@@ -99,9 +91,7 @@ fn the_service_is_reached(rig: &mut Rig) -> anyhow::Result<()> {
             "nc -w 1 {address} 6443 </dev/null && echo reached; ip neigh | grep '^{address} .*lladdr'"
         );
         let said = rig.until("n1 to find the address on its link", |rig| {
-            rig.kubectl
-                .run(&["-n", "balancer", "exec", "neighbour", "--", "sh", "-c", &script])
-                .map(Some)
+            rig.shell("balancer", "neighbour", &script).map(Some)
         })?;
         ensure!(!said.contains("reached"), "{address} leads to the machine's own port");
     }

@@ -1,7 +1,7 @@
 //! The cluster gets IPv6 while it runs, and keeps it for the scenarios that follow.
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, project};
+use podium_qemu_tests::scenario::{Rig, Scenario, client_on};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ("a running cluster gets IPv6", a_running_cluster_gets_ipv6),
@@ -40,9 +40,7 @@ spec: {selector: {app: web}, ports: [{port: 80}], ipFamilies: [IPv6]}
 
 /// The words at `path` of an object.
 fn words(rig: &Rig, namespace: &str, object: &str, path: &str) -> anyhow::Result<Vec<String>> {
-    let format = format!("jsonpath={{{path}}}");
-    let said = rig.kubectl.run(&["get", "-n", namespace, object, "-o", &format])?;
-    Ok(said.split_whitespace().map(str::to_owned).collect())
+    Ok(rig.field(namespace, object, path)?.split_whitespace().map(str::to_owned).collect())
 }
 
 fn are_both(addresses: &[String], ipv4: &str, ipv6: &str) -> bool {
@@ -51,8 +49,7 @@ fn are_both(addresses: &[String], ipv4: &str, ipv6: &str) -> bool {
 
 fn a_running_cluster_gets_ipv6(rig: &mut Rig) -> anyhow::Result<()> {
     let before = words(rig, "default", "pod/client", ".status.podIPs[*].ip")?;
-    let example = project().join("examples/ipv6.yaml");
-    rig.kubectl.run(&["apply", "-f", &example.display().to_string()])?;
+    rig.add_ipv6()?;
     for node in ["node/n1", "node/n2"] {
         rig.until("a node to have both families", |rig| {
             let parts = words(rig, "default", node, ".spec.podCIDRs[*]")?;
@@ -68,8 +65,8 @@ fn a_running_cluster_gets_ipv6(rig: &mut Rig) -> anyhow::Result<()> {
         "a pod that ran had {before:?}, and has {after:?}"
     );
     rig.kubectl.run(&["delete", "pod/client"])?;
-    rig.apply(&CLIENT.replace("spec:", "spec:\n  nodeName: n1"))?;
-    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
+    rig.apply(&client_on("client", "n1"))?;
+    rig.wait_for_pods("default", &["client"])?;
     let own = words(rig, "default", "pod/client", ".status.podIPs[*].ip")?;
     ensure!(are_both(&own, "10.244.", "fd00:10:244::"), "a new pod has {own:?}");
     let hosts = rig.exec(&["cat", "/etc/hosts"])?;
@@ -79,7 +76,7 @@ fn a_running_cluster_gets_ipv6(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn pods_and_services_have_both_families(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(WEB)?;
-    rig.kubectl.run(&["wait", "-n", "families", "--for=condition=Ready", "pod/web", POD_LIMIT])?;
+    rig.wait_for_pods("families", &["web"])?;
     let pod = words(rig, "families", "pod/web", ".status.podIPs[*].ip")?;
     let node = words(rig, "families", "pod/web", ".status.hostIPs[*].ip")?;
     let service = words(rig, "families", "service/both", ".spec.clusterIPs[*]")?;

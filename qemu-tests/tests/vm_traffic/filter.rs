@@ -2,7 +2,7 @@
 //! the API to both kernels is whole.
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, project};
+use podium_qemu_tests::scenario::{Rig, Scenario, project};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[("network policies keep pods apart, from their first packet", policies_keep_pods_apart)];
@@ -55,7 +55,7 @@ fn reaches(
     let script = format!(
         "for host in {hosts}; do (nc -w {seconds} $host 8080 </dev/null >/dev/null && echo yes) & done; wait"
     );
-    Ok(rig.kubectl.run(&["exec", "-n", namespace, pod, "--", "sh", "-c", &script])?.lines().count())
+    Ok(rig.shell(namespace, pod, &script)?.lines().count())
 }
 
 fn policies_keep_pods_apart(rig: &mut Rig) -> anyhow::Result<()> {
@@ -65,23 +65,8 @@ fn policies_keep_pods_apart(rig: &mut Rig) -> anyhow::Result<()> {
     let other = rig.cluster.address(1).to_string();
     rig.apply(&format!("{example}---{}", PODS.replace("OTHER", &other)))?;
     // The probe comes from the pod's own node.
-    rig.kubectl.run(&[
-        "wait",
-        "-n",
-        "shop",
-        "--for=condition=Ready",
-        "pod/db",
-        "pod/web",
-        POD_LIMIT,
-    ])?;
-    let addresses = rig.kubectl.run(&[
-        "get",
-        "-n",
-        "shop",
-        "pod/db",
-        "-o",
-        "jsonpath={.status.podIPs[*].ip}",
-    ])?;
+    rig.wait_for_pods("shop", &["db", "web"])?;
+    let addresses = rig.field("shop", "pod/db", ".status.podIPs[*].ip")?;
     let count = addresses.split_whitespace().count();
     rig.until("web to reach db, by its addresses and by its name", |rig| {
         Ok((reaches(rig, web, &format!("{addresses} db"), 5)? == count + 1).then_some(()))

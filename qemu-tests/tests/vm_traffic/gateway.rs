@@ -1,7 +1,5 @@
 //! An Ingress and a Gateway, as those outside see them, and the process that serves them.
 
-use std::net::SocketAddrV4;
-
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, SHOP, Scenario, http_get};
 
@@ -44,21 +42,14 @@ fn routes_are_served(rig: &mut Rig) -> anyhow::Result<()> {
         rig.visit(machine, &second)?;
         ensure!(visitor.ask()? == "first", "on the connection with the old certificate");
     }
-    let inside = SocketAddrV4::new(rig.cluster.address(0), 8088);
-    let answer = http_get(rig.cluster.switch().forward(0, inside)?, "/shop")?;
+    let answer = http_get(rig.way_to(0, 8088)?, "/shop")?;
     ensure!(answer.ends_with("first\n"), "the Gateway says {answer}");
 
-    rig.kubectl.run(&[
-        "-n",
-        "gateway",
-        "wait",
-        "--for=condition=Programmed",
-        "gateway/gate",
-        POD_LIMIT,
-    ])?;
+    rig.kubectl_in("gateway", &["wait", "--for=condition=Programmed", "gateway/gate", POD_LIMIT])?;
     rig.until("the Ingress to have its class and addresses", |rig| {
-        let row = rig.kubectl.run(&["-n", "gateway", "get", "ingress", "shop"])?;
-        Ok((row.contains(" podium ") && row.contains(&inside.ip().to_string())).then_some(()))
+        let row = rig.kubectl_in("gateway", &["get", "ingress", "shop"])?;
+        Ok((row.contains(" podium ") && row.contains(&rig.cluster.address(0).to_string()))
+            .then_some(()))
     })?;
     for (page, words) in [
         ("logs/gateway.log", "\"GET localhost/shop\" 200"),
@@ -71,20 +62,13 @@ fn routes_are_served(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn the_gateway_has_its_ports_and_nothing_else(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.kubectl.run(&[
-        "-n",
-        "gateway",
-        "wait",
-        "--for=condition=Ready",
-        "pod/inspector",
-        POD_LIMIT,
-    ])?;
+    rig.wait_for_pods("gateway", &["inspector"])?;
     let look = "cd /proc/$gateway && echo $(ls -A root/) $(grep -E '^(CapPrm|NoNewPrivs)' status) && kill -9 $gateway";
     let seen = rig.inspect(look)?;
     ensure!(seen.trim() == "CapPrm: 0000000000000400 NoNewPrivs: 1", "it has {seen}");
     let certificate = rig.certify_shop()?;
     rig.visit(1, &certificate)?;
-    rig.kubectl.run(&["-n", "gateway", "delete", "ingress/shop", "httproute/shop"])?;
+    rig.kubectl_in("gateway", &["delete", "ingress/shop", "httproute/shop"])?;
     rig.until("the process to end with the last route", |rig| {
         Ok(rig.inspect("echo $gateway")?.trim().is_empty().then_some(()))
     })

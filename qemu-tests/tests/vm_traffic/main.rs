@@ -7,15 +7,15 @@ mod filter;
 mod gateway;
 mod services;
 
-use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, blank};
+use podium_qemu_tests::scenario::{Rig, blank, client_on};
 
 #[test]
 fn traffic_goes_where_it_should() -> anyhow::Result<()> {
     let mut options = blank("vm-traffic")?;
     (options.machines, options.wiring.ipv6) = (2, true);
     let mut rig = Rig::boot(&options)?;
-    rig.apply(&CLIENT.replace("spec:", "spec:\n  nodeName: n1"))?;
-    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
+    rig.apply(&client_on("client", "n1"))?;
+    rig.wait_for_pods("default", &["client"])?;
     // The first gives the cluster IPv6, which the others use.
     rig.run_chosen(&[
         families::SCENARIOS,

@@ -1,10 +1,9 @@
 //! One Service with every way to it. Its two pods are on n2; n1 has the client, and no endpoint.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, SocketAddrV4};
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, http_get};
+use podium_qemu_tests::scenario::{Rig, Scenario, http_get};
 use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: &[Scenario] =
@@ -47,15 +46,7 @@ fn objects() -> Value {
 
 fn a_service_is_reached_by_every_way(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(&objects().to_string())?;
-    rig.kubectl.run(&[
-        "wait",
-        "-n",
-        NAMESPACE,
-        "--for=condition=Ready",
-        "pod",
-        "--all",
-        POD_LIMIT,
-    ])?;
+    rig.wait_for_pods(NAMESPACE, &["--all"])?;
     let checks = [
         outsiders_keep_their_address,
         clients_stay_until_that_is_switched_off,
@@ -67,14 +58,9 @@ fn a_service_is_reached_by_every_way(rig: &mut Rig) -> anyhow::Result<()> {
     shown
 }
 
-/// Where the host reaches a port of one machine.
-fn way_to(rig: &Rig, machine: u16, port: u16) -> anyhow::Result<SocketAddr> {
-    Ok(rig.cluster.switch().forward(0, SocketAddrV4::new(rig.cluster.address(machine), port))?)
-}
-
 fn outsiders_keep_their_address(rig: &mut Rig) -> anyhow::Result<()> {
     for (machine, status, endpoints) in [(1, " 200 ", 2), (0, " 503 ", 0)] {
-        let port = way_to(rig, machine, HEALTH_PORT)?;
+        let port = rig.way_to(machine, HEALTH_PORT)?;
         rig.until("a node to tell how many endpoints it has", |_| {
             let answer = http_get(port, "/healthz")?;
             ensure!(
@@ -85,7 +71,7 @@ fn outsiders_keep_their_address(rig: &mut Rig) -> anyhow::Result<()> {
             Ok(Some(()))
         })?;
     }
-    let port = way_to(rig, 1, NODE_PORT)?;
+    let port = rig.way_to(1, NODE_PORT)?;
     let answer = rig.until("an answer through the node's port", |_| {
         Ok(Some(http_get(port, WHO)?).filter(|it| it.contains(" 200 ")))
     })?;
@@ -124,7 +110,7 @@ fn the_node_has_its_ports(rig: &mut Rig) -> anyhow::Result<()> {
         "grep -q '^sctp ' /proc/modules && timeout 20 wget -qO- http://127.0.0.1:54323{WHO}"
     );
     let said = rig.until("SCTP's module, and the host port at loopback", |rig| {
-        rig.kubectl.run(&["exec", "-n", NAMESPACE, "on-node", "--", "sh", "-c", &script]).map(Some)
+        rig.shell(NAMESPACE, "on-node", &script).map(Some)
     })?;
     ensure!(said.starts_with("a "), "{said}");
     Ok(())

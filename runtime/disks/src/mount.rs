@@ -14,21 +14,27 @@ use crate::error::{DiskError, failed};
 
 /// What mount(8) understands by itself, and means nothing here.
 const IGNORED: [&str; 8] =
-    ["", "defaults", "_netdev", "nofail", "relatime", "atime", "exec", "suid"];
+    ["", "defaults", "_netdev", "nofail", "relatime", "norelatime", "dev", "nodev"];
+
+/// Options that are the mount's, and not the file system's; each with the one that takes it back.
+const ATTRIBUTES: [(&str, &str, MountAttrFlags); 6] = [
+    ("ro", "rw", MountAttrFlags::MOUNT_ATTR_RDONLY),
+    ("noexec", "exec", MountAttrFlags::MOUNT_ATTR_NOEXEC),
+    ("nosuid", "suid", MountAttrFlags::MOUNT_ATTR_NOSUID),
+    ("noatime", "atime", MountAttrFlags::MOUNT_ATTR_NOATIME),
+    ("nodiratime", "diratime", MountAttrFlags::MOUNT_ATTR_NODIRATIME),
+    ("strictatime", "nostrictatime", MountAttrFlags::MOUNT_ATTR_STRICTATIME),
+];
 
 /// Mounts a file system nowhere. `options` are those of mount(8); each may be a list with commas. No volume has devices.
 pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", source)?;
-    let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
-    for option in each(options).filter(|option| !IGNORED.contains(option)) {
-        let set = match (attribute(option), option.split_once('=')) {
-            (Some(attribute), _) => {
-                attributes |= attribute;
-                Ok(())
-            }
-            (None, Some((key, value))) => fsconfig_set_string(&context, key, value),
-            (None, None) => fsconfig_set_flag(&context, option),
+    let (attributes, own) = sorted(options);
+    for option in own {
+        let set = match option.split_once('=') {
+            Some((key, value)) => fsconfig_set_string(&context, key, value),
+            None => fsconfig_set_flag(&context, option),
         };
         set.map_err(|error| io::Error::other(format!("the option {option}: {error}")))?;
     }
@@ -47,16 +53,26 @@ pub(crate) fn each(options: &[String]) -> impl Iterator<Item = &str> {
     options.iter().flat_map(|list| list.split(',')).map(str::trim)
 }
 
-/// Options that are the mount's, and not the file system's.
-fn attribute(option: &str) -> Option<MountAttrFlags> {
-    Some(match option {
-        "ro" => MountAttrFlags::MOUNT_ATTR_RDONLY,
-        "nodev" => MountAttrFlags::MOUNT_ATTR_NODEV,
-        "noexec" => MountAttrFlags::MOUNT_ATTR_NOEXEC,
-        "nosuid" => MountAttrFlags::MOUNT_ATTR_NOSUID,
-        "noatime" => MountAttrFlags::MOUNT_ATTR_NOATIME,
-        "nodiratime" => MountAttrFlags::MOUNT_ATTR_NODIRATIME,
-        "strictatime" => MountAttrFlags::MOUNT_ATTR_STRICTATIME,
-        _ => return None,
-    })
+/// What is the mount's, where the later of two wins, and what is the file system's.
+fn sorted(options: &[String]) -> (MountAttrFlags, Vec<&str>) {
+    let (mut attributes, mut own) = (MountAttrFlags::MOUNT_ATTR_NODEV, Vec::new());
+    for option in each(options).filter(|option| !IGNORED.contains(option)) {
+        match ATTRIBUTES.iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
+            Some((on, _, attribute)) => attributes.set(*attribute, *on == option),
+            None => own.push(option),
+        }
+    }
+    (attributes, own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_later_option_wins_and_none_brings_devices() {
+        let options = ["ro, noexec,dev,_netdev".to_owned(), "rw,vers=4.2".to_owned()];
+        let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
+        assert_eq!(sorted(&options), (attributes, vec!["vers=4.2"]));
+    }
 }

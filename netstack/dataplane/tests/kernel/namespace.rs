@@ -7,7 +7,7 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
 
 use podium_link::Cidr;
-use podium_link::netlink::Netlink;
+use podium_link::netlink::{Netlink, Route};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
 /// Nothing here takes long, but the machine may be busy.
@@ -44,6 +44,22 @@ impl Namespace {
             });
             inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
+    }
+
+    /// Sends what is for `destination` to a gateway on a link.
+    pub(crate) fn route(&self, destination: Cidr, link: &str, gateway: IpAddr) {
+        self.run(|| {
+            let mut netlink = Netlink::open().expect("rtnetlink");
+            let route = Route {
+                destination,
+                gateway: Some(gateway),
+                link: netlink.link(link).expect("links").expect(link).index,
+                preferred_source: None,
+                metric: 0,
+                onlink: false,
+            };
+            netlink.replace_route(&route).expect("a route");
+        });
     }
 
     /// A server that answers every connection, of either family, with `name` and the client's address.

@@ -18,7 +18,7 @@ use podium_dataplane::{
     ServiceAddress, ServiceRow,
 };
 use podium_link::Cidr;
-use podium_link::netlink::{Netlink, Route};
+use podium_link::netlink::Netlink;
 
 use crate::namespace::{Namespace, route_packets, write_setting};
 
@@ -168,22 +168,10 @@ fn cable(name: &str, ends: [(&Namespace, [u8; 4]); 2]) {
 
 /// To a network of 256 addresses, or to everywhere.
 fn route(machine: &Namespace, network: Option<[u8; 4]>, (link, gateway): (&str, [u8; 4])) {
-    machine.run(|| {
-        let mut netlink = Netlink::open().expect("rtnetlink");
-        let link = netlink.link(link).expect("links").expect("the link").index;
-        for family in FAMILIES {
-            let gateway = at(family, gateway);
-            let destination = network
-                .map_or(Cidr::new(gateway, 0).network(), |network| range(family, network, 24));
-            let route = Route {
-                destination,
-                gateway: Some(gateway),
-                link,
-                preferred_source: None,
-                metric: 0,
-                onlink: false,
-            };
-            netlink.replace_route(&route).expect("a route");
-        }
-    });
+    for family in FAMILIES {
+        let gateway = at(family, gateway);
+        let destination =
+            network.map_or(Cidr::new(gateway, 0).network(), |network| range(family, network, 24));
+        machine.route(destination, link, gateway);
+    }
 }

@@ -42,7 +42,8 @@ impl MountOptions {
     /// Reads them as mount(8) does: the later of two wins.
     pub(super) fn parse(options: &[String]) -> Result<Self, DriverError> {
         let (mut flags, mut rest) = (MountFlags::empty(), Vec::new());
-        for option in options.iter().flat_map(|it| it.split(',')).filter(|it| !it.is_empty()) {
+        let is_for_the_kernel = |option: &&str| !["", "_netdev", "nofail"].contains(option);
+        for option in options.iter().flat_map(|it| it.split(',')).filter(is_for_the_kernel) {
             match FLAGS.iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
                 Some((on, _, flag)) => flags.set(*flag, *on == option),
                 None => rest.push(option),

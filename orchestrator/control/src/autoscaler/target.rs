@@ -45,10 +45,7 @@ impl<'a> Workload<'a> {
 
     /// The step that makes it want so many, unless it is changed meanwhile.
     pub(super) fn scale_to(&self, replicas: i32) -> Step {
-        let Self { object, scale, .. } = self;
-        let metadata = json!({"uid": object.uid(), "resourceVersion": object.revision.to_string()});
-        let patch = json!({"metadata": metadata, "spec": {"replicas": replicas}});
-        Step::Patch { key: (*object.key).clone(), subresource: scale.map(|_| "scale"), patch }
+        self.object.patch(self.scale.map(|_| "scale"), json!({"spec": {"replicas": replicas}}))
     }
 
     /// Which pods are its own; `None` if it does not say.

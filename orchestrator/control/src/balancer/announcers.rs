@@ -13,7 +13,7 @@ use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kinds::podium::address_pool::{AddressPool, Announce, Span};
 use podium_types::kinds::podium::announcement::{Announcement, AnnouncementSpec, OFFER, Offer};
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
-use podium_types::{Machine, Notice, Now, ObjectKey, Severity, Step};
+use podium_types::{Machine, Notice, Now, ObjectKey, Severity};
 use serde_json::json;
 
 use super::wish::Family;
@@ -97,9 +97,7 @@ impl Controller for Announcers {
         if spec == given.spec {
             return plan;
         }
-        let metadata = json!({"uid": object.uid(), "resourceVersion": object.revision.to_string()});
-        let patch = json!({"metadata": metadata, "spec": spec});
-        let step = Step::Patch { key: key.clone(), subresource: None, patch };
+        let step = object.patch(None, json!({"spec": spec}));
         match notice(world, address, &spec).filter(|_| spec.nodes != given.spec.nodes) {
             Some(notice) => plan.push_told(step, notice),
             None => plan.steps.push(step),

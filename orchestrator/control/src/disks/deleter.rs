@@ -3,6 +3,7 @@
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 
 use super::{POLICY_PROTECTION, allotment, handle_of, touched, volumes_of};
+use crate::bugs::{self, Bug};
 use crate::collector::remove_finalizer;
 use crate::controller::Controller;
 use crate::object::Object;
@@ -55,6 +56,9 @@ impl Controller for Deleter {
 
 /// Whether its bytes are to go. The phase alone is not enough: it is a moment behind an administrator who gives the volume to a claim.
 pub(super) fn is_due(world: &World, volume: &Volume) -> bool {
+    if volume.head.terminating && bugs::active(Bug::EraseWithDeletedVolume) {
+        return true;
+    }
     let has_another =
         |claim: &Claim| claim.volume.as_ref().is_some_and(|name| *name != volume.head.key.name);
     may_become_due(volume)

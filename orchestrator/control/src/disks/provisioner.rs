@@ -1,7 +1,8 @@
 //! From a claim to its volume: the bytes are ordered of a node, and the volume is made when they are there.
 //!
 //! Allotment and volume are both called `pvc-<uid of the claim>`. A node that has no room gives the claim back to the scheduler. A copy
-//! lies where its source does, so it waits for no pod: the pod follows it.
+//! lies where its source does, so it waits for no pod: the pod follows it. A claim that no node could serve has none selected: it would
+//! count against that node's room for ever.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{
@@ -61,13 +62,38 @@ impl Controller for Provisioner {
 
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
         let Some(wish) = Wish::of(world, key) else { return Plan::nothing() };
-        let planned = match allotment(world, &wish.name) {
-            None => wish.order().map(|spec| Plan::of(vec![order(&wish.name, &spec)])),
-            Some((object, _)) if object.terminating() => Ok(Plan::nothing()),
-            Some((object, allotment)) => wish.follow(object, allotment),
+        let planned = match (allotment(world, &wish.name), refusal(wish.claim, wish.class)) {
+            (None, Some(_)) if wish.claim.provisioning.node.is_some() => {
+                Ok(Plan::of(vec![wish.give_back()]))
+            }
+            (None, Some(why)) => Err(why),
+            (None, None) => wish.order().map(|spec| Plan::of(vec![order(&wish.name, &spec)])),
+            (Some((object, _)), _) if object.terminating() => Ok(Plan::nothing()),
+            (Some((object, allotment)), _) => wish.follow(object, allotment),
         };
         planned.unwrap_or_else(|why| tell(world, key, COMPONENT, (Severity::Warning, FAILED, why)))
     }
+}
+
+/// Why the built-in driver of a class makes no volume for a claim, on whichever node. `None` also for other drivers.
+pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
+    let driver = driver_of(class)?;
+    let is_local = driver == LOCAL_DRIVER;
+    let known: &[&str] = if is_local { &["disk"] } else { &["server", "share"] };
+    let mut parameters = class.terms.parameters.keys();
+    if let Some(other) = parameters.find(|name| !known.contains(&name.as_str())) {
+        return Some(format!("{driver} has no parameter {other:?}, only {known:?}"));
+    }
+    let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
+    let lacking = [
+        (is_local && is_shared, "spec.accessModes for several nodes; NFS has them"),
+        (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
+        (!is_local && claim.source.is_some(), "spec.dataSource"),
+        (claim.selector.is_some(), "spec.selector"),
+        (claim.shape.tuning.is_some(), "spec.volumeAttributesClassName"),
+    ];
+    let what = lacking.into_iter().find_map(|(is_asked, what)| is_asked.then_some(what))?;
+    Some(format!("{driver} does not support {what}"))
 }
 
 fn driver_of(class: &Class) -> Option<&str> {
@@ -93,17 +119,18 @@ impl<'a> Wish<'a> {
         let asked = &claim.provisioning;
         let is_asked =
             asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
+        // No node is ever selected for it, so it is told why without one.
+        let is_hopeless = class.waits && refusal(claim, class).is_some();
         let is_served = claim.volume.is_some()
             || claim.reserved(world).is_some()
             || world.named::<Volume>("", &name).is_some();
-        ((is_asked || claim.source.is_some()) && !is_served && !object.terminating())
+        ((is_asked || is_hopeless || claim.source.is_some()) && !is_served && !object.terminating())
             .then_some(Self { world, object, claim, class, driver, name })
     }
 
     /// What is to be made, or why nothing can be.
     fn order(&self) -> Result<AllotmentSpec, String> {
         let (claim, key) = (self.claim, &self.object.key);
-        self.check()?;
         let mut spec = AllotmentSpec {
             bytes: bytes(claim.shape.size),
             block: claim.shape.is_block,
@@ -134,23 +161,9 @@ impl<'a> Wish<'a> {
         Ok(spec)
     }
 
-    fn check(&self) -> Result<(), String> {
-        let (claim, is_local) = (self.claim, self.driver == LOCAL_DRIVER);
-        let known: &[&str] = if is_local { &["disk"] } else { &["server", "share"] };
-        let mut parameters = self.class.terms.parameters.keys();
-        if let Some(other) = parameters.find(|name| !known.contains(&name.as_str())) {
-            return Err(format!("{} has no parameter {other:?}, only {known:?}", self.driver));
-        }
-        let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
-        let lacking = [
-            (is_local && is_shared, "spec.accessModes for several nodes; NFS has them"),
-            (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
-            (!is_local && claim.source.is_some(), "spec.dataSource"),
-            (claim.selector.is_some(), "spec.selector"),
-            (claim.shape.tuning.is_some(), "spec.volumeAttributesClassName"),
-        ];
-        let lacks = lacking.into_iter().find_map(|(is_asked, what)| is_asked.then_some(what));
-        lacks.map_or(Ok(()), |what| Err(format!("{} does not support {what}", self.driver)))
+    /// The step that takes the selected node from the claim.
+    fn give_back(&self) -> Step {
+        self.object.patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}))
     }
 
     fn parameter(&self, name: &str) -> Option<String> {
@@ -206,9 +219,7 @@ impl<'a> Wish<'a> {
             // Nobody has written to it yet.
             Some(AllotmentPhase::Lost) => Ok(anew),
             Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
-                let back = self
-                    .object
-                    .patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}));
+                let back = self.give_back();
                 anew.push_told(back, self.object.notice(COMPONENT, Severity::Warning, FAILED, why));
                 Ok(anew)
             }

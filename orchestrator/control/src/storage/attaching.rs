@@ -246,9 +246,6 @@ fn is_shared(world: &World, name: &str) -> bool {
 /// The step that lists these volumes, if the node has said nothing since.
 fn list(node: &Object, names: &BTreeSet<&str>) -> Step {
     let all: Vec<_> = names.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
-    let patch = json!({
-        "metadata": {"uid": node.uid(), "resourceVersion": node.revision.to_string()},
-        "status": {"volumesAttached": Some(all).filter(|all| !all.is_empty())},
-    });
-    Step::Patch { key: (*node.key).clone(), subresource: Some("status"), patch }
+    let attached = Some(all).filter(|all| !all.is_empty());
+    node.patch(Some("status"), json!({"status": {"volumesAttached": attached}}))
 }

@@ -19,6 +19,7 @@ use serde_json::json;
 
 use super::{Claim, Class, Link, Volume, Word, claims_of, is_off, tell, users};
 use crate::controller::Controller;
+use crate::disks;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::Pod;
@@ -152,6 +153,8 @@ fn provision(world: &World, claim: &Claim, class: &Class, now: Now) -> Next {
         Some(node) if is_off(world.node(node).map(|it| &**it)) => {
             return annotate(json!({SELECTED_NODE: null}));
         }
+        // Its driver says why.
+        None if class.waits && disks::refusal(claim, class).is_some() => return Next::Rest,
         None if class.waits => {
             let is_served =
                 |(_, node): &(&str, &Node)| class.provisioner.is_some() && class.allows(node);

@@ -232,6 +232,35 @@ fn what_the_driver_cannot_do_is_refused_by_its_field() {
 }
 
 #[test]
+fn a_claim_that_the_driver_refuses_for_good_takes_no_room() {
+    let mut cluster = with_disks();
+    let selected = |cluster: &Cluster, key: &ObjectKey| {
+        cluster.api.get(key).expect("the claim")["metadata"]["annotations"][SELECTED_NODE].clone()
+    };
+    let large = json!({"resources": {"requests": {"storage": "6Gi"}}});
+    let mut many = large.clone();
+    many["accessModes"] = json!(["ReadWriteMany"]);
+    let shared = claim(&mut cluster, "shared", "local", &many);
+    let mut pod = objects::pod("sharer", "sharer", 10);
+    pod["spec"]["volumes"] =
+        json!([{"name": "data", "persistentVolumeClaim": {"claimName": "shared"}}]);
+    cluster.put(pod);
+    cluster.settle();
+    assert!(selected(&cluster, &shared).is_null());
+    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("spec.accessModes"));
+
+    // As another scheduler would.
+    cluster.patch(&shared, None, json!({"metadata": {"annotations": {SELECTED_NODE: "n2"}}}));
+    cluster.settle_for(std::time::Duration::from_secs(5));
+    assert!(selected(&cluster, &shared).is_null());
+
+    let data = claim(&mut cluster, "data", "local", &large);
+    pod_with(&mut cluster, "data");
+    obey(&mut cluster);
+    assert_eq!(cluster.status(&data)["phase"], "Bound", "n2 has room for one of the two");
+}
+
+#[test]
 fn a_folder_of_a_server_is_made_and_removed_by_whoever_is_there() {
     let mut cluster = with_disks();
     let parameters = json!({"server": "files.example.org", "share": "/export"});

@@ -18,7 +18,7 @@ use podium_dataplane::{
 };
 use podium_filter::{Cluster, Compiled, Compiler, Named};
 use podium_link::Cidr;
-use podium_link::netlink::{Netlink, Route};
+use podium_link::netlink::Netlink;
 use podium_policy::roster::{self, Asked, Listed, PodRoster};
 use podium_policy::{Identity, Labels, Policy};
 use serde_json::{Value, json};
@@ -354,19 +354,7 @@ fn cable(name: &str, one: (&Namespace, [u8; 4]), other: (&Namespace, [u8; 4])) {
 }
 
 fn route(at: &Namespace, link: &str, destinations: [Cidr; 2], gateway: [u8; 4]) {
-    at.run(|| {
-        let mut netlink = Netlink::open().expect("rtnetlink");
-        let link = netlink.link(link).expect("links").expect(link).index;
-        for (destination, gateway) in destinations.into_iter().zip(both(gateway)) {
-            let route = Route {
-                destination,
-                gateway: Some(gateway),
-                link,
-                preferred_source: None,
-                metric: 0,
-                onlink: false,
-            };
-            netlink.replace_route(&route).expect("a route");
-        }
-    });
+    for (destination, gateway) in destinations.into_iter().zip(both(gateway)) {
+        at.route(destination, link, gateway);
+    }
 }

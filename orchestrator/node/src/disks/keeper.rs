@@ -12,6 +12,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use podium_agent::DriverError;
 use podium_api::client::SharedClient;
+use podium_control::disks::order::{self, Task};
 use podium_disks::{Disks, Order};
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
@@ -21,9 +22,8 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::order::{self, Task};
 use super::{NfsDriver, room, told};
-use crate::follow::{Follower, Id, objects, stale};
+use crate::follow::{Follower, Id, with_gone};
 
 /// While there are Allotments: what has failed is tried again, and the files are looked for.
 const LOOK: Duration = Duration::from_secs(5);
@@ -74,8 +74,7 @@ impl Keeper {
         loop {
             tokio::select! {
                 news = follower.next() => {
-                    let gone = stale(&news, own.keys()).into_iter().map(|id| (id, None));
-                    for (id, allotment) in gone.chain(objects::<Allotment>(&news)) {
+                    for (id, allotment) in with_gone::<Allotment>(&news, own.keys()) {
                         let before = own.remove(&id).map(|it| (it.metadata.uid, it.spec));
                         let Some(now) = allotment.filter(|it| it.spec.node_name == self.node) else { continue };
                         if before.is_none_or(|(uid, spec)| uid != now.metadata.uid || spec != now.spec) {

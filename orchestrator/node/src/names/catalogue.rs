@@ -6,7 +6,7 @@ use std::sync::Arc;
 use podium_dns::{Backend, Port, Service, ServiceKind};
 use serde::Deserialize;
 
-use crate::follow::{Id, News, objects, stale};
+use crate::follow::{Id, News, with_gone};
 
 /// See the module.
 #[derive(Default)]
@@ -22,9 +22,8 @@ pub(super) struct Catalogue {
 impl Catalogue {
     /// Returns the services whose names may have changed.
     pub(super) fn take_services(&mut self, news: &News) -> BTreeSet<Id> {
-        let gone = stale(news, self.services.keys()).into_iter().map(|id| (id, None));
         let mut touched = BTreeSet::new();
-        for (id, service) in gone.chain(objects::<StoredService>(news)) {
+        for (id, service) in with_gone::<StoredService>(news, self.services.keys()) {
             match service.map(|it| it.spec.read()) {
                 Some(service) => drop(self.services.insert(id.clone(), service)),
                 None => drop(self.services.remove(&id)),
@@ -36,9 +35,8 @@ impl Catalogue {
 
     /// Returns the services whose names may have changed.
     pub(super) fn take_slices(&mut self, news: &News) -> BTreeSet<Id> {
-        let gone = stale(news, self.owners.keys()).into_iter().map(|id| (id, None));
         let mut touched = BTreeSet::new();
-        for (id, slice) in gone.chain(objects::<StoredSlice>(news)) {
+        for (id, slice) in with_gone::<StoredSlice>(news, self.owners.keys()) {
             if let Some(before) = self.owners.remove(&id) {
                 let service = (id.0.clone(), before);
                 self.backends.remove(&(service.clone(), id.1.clone()));

@@ -16,7 +16,7 @@ use super::claims::{Claims, Owner};
 use super::health::Checks;
 use super::host_ports::HostPorts;
 use super::rows::{Rows, ThisNode};
-use crate::follow::{Id, News, objects, stale};
+use crate::follow::{Id, News, with_gone};
 
 /// See the module.
 #[derive(Default)]
@@ -197,14 +197,6 @@ impl Catalogue {
         }
         self.claims.set(Owner::Service(id), claims);
     }
-}
-
-/// The objects in the news, and the end of those that are known and no longer there.
-fn with_gone<'a, T: serde::de::DeserializeOwned>(
-    news: &News,
-    known: impl Iterator<Item = &'a Id>,
-) -> Vec<(Id, Option<T>)> {
-    stale(news, known).into_iter().map(|id| (id, None)).chain(objects(news)).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The ranges that services have their addresses from, as the kernel of this node knows them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 use std::sync::Arc;
 
 use podium_link::Cidr;
@@ -11,7 +12,7 @@ use podium_types::kinds::networking::service_cidr;
 use serde_json::Value;
 
 use super::{RETRY, program};
-use crate::follow::{Follower, Id, objects, stale};
+use crate::follow::{Follower, Id, take};
 use crate::network::SharedDataplane;
 
 /// Keeps the kernel's ranges as the store says; never returns. The node's own rules have the config's range from the start.
@@ -21,17 +22,7 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane)
     let mut due = false;
     loop {
         tokio::select! {
-            news = follower.next() => {
-                for id in stale(&news, known.keys()) {
-                    known.remove(&id);
-                }
-                for (id, object) in objects::<Value>(&news) {
-                    match object {
-                        Some(object) => drop(known.insert(id, object)),
-                        None => drop(known.remove(&id)),
-                    }
-                }
-            }
+            news = follower.next() => take(&mut known, &news, identity),
             () = tokio::time::sleep(RETRY), if due => {}
         }
         let ranges = known.values().flat_map(service_cidr::ranges);

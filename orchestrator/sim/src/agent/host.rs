@@ -1,4 +1,4 @@
-//! What stands for a machine's shims, containers, images and pod network.
+//! What stands for a machine's shims, containers, images, volumes and pod network.
 //!
 //! Everything here is shared by all machines of a run in one respect only: [`Running`] knows which pods run anywhere, so
 //! that a pod that runs twice is seen at once.
@@ -15,6 +15,7 @@ use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
 use podium_types::kinds::podium::announcement::OFFER;
 use serde_json::{Value, json};
 
+use super::disks::Files;
 use crate::cluster::Cluster;
 use crate::executor;
 use crate::ledger::Violation;
@@ -31,6 +32,7 @@ pub(crate) type Running = Arc<Mutex<BTreeMap<String, u16>>>;
 pub(crate) struct Host {
     number: u16,
     state: Arc<Mutex<State>>,
+    files: Arc<Mutex<Files>>,
     running: Running,
     cluster: Cluster,
 }
@@ -49,11 +51,16 @@ impl Host {
     /// The machine of node `number`.
     #[must_use]
     pub(crate) fn new(number: u16, running: Running, cluster: Cluster) -> Self {
-        Self { number, state: Arc::default(), running, cluster }
+        Self { number, state: Arc::default(), files: Arc::default(), running, cluster }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Its disk for volumes.
+    pub(super) fn files(&self) -> MutexGuard<'_, Files> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Power was lost: nothing runs, what was on disk stays.

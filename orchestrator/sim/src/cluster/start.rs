@@ -76,6 +76,7 @@ fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
         let access = Access::new(cluster.clone(), node, user);
         if cluster.setup.load == Load::Claims {
             drop(spawn(drivers::open(cluster.clone(), name.clone(), access.clone())));
+            drop(spawn(agent::disks::keep(cluster.clone(), node, host.clone())));
         }
         drop(spawn(agent::run(name, host, store.clone(), access)));
     }

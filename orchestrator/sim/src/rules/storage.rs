@@ -1,4 +1,4 @@
-//! No volume is bound twice, none is lost, and none is open on two nodes. All claims of users are for one writer.
+//! No volume is bound twice, none is lost or erased under its claim, and none is open on two nodes. All claims of users are for one writer.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,7 @@ impl Storage {
             "persistentvolumes" => self.volume(change, objects),
             "persistentvolumeclaims" => self.claim(change, objects),
             "volumeattachments" => attachment(change, objects),
+            "allotments" => allotment(change, objects),
             "nodes" => self.node(change),
             _ => Ok(()),
         }
@@ -106,6 +107,24 @@ impl Storage {
             }
         }
         Ok(())
+    }
+}
+
+/// The claim that has the bytes of this Allotment, or the content of a snapshot that has them and is not deleted.
+pub(crate) fn holder<'a>(objects: &'a Objects, name: &str) -> Option<&'a ObjectKey> {
+    let found = objects.iter().find(|(key, it)| match &*key.resource.resource {
+        "persistentvolumeclaims" => text(it, "/spec/volumeName") == name,
+        "volumesnapshotcontents" => text(it, "/status/snapshotHandle") == name && !is_deleting(it),
+        _ => false,
+    });
+    found.map(|(key, _)| key)
+}
+
+fn allotment(change: &Change<'_>, objects: &Objects) -> Result<(), String> {
+    let ends = change.after.is_none_or(|it| it["spec"]["erase"] == true);
+    match holder(objects, &change.key.name) {
+        Some(holder) if ends => Err(format!("the bytes of {holder} are erased, and it is there")),
+        Some(_) | None => Ok(()),
     }
 }
 

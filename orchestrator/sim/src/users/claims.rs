@@ -1,18 +1,22 @@
 //! Users of claims: StatefulSets, pods with ephemeral volumes, and a Deployment whose pods share one volume. They delete whatever they
 //! like, pods also by force; an administrator makes volumes by hand, and clears away the pods that keep a deleted claim.
+//! Claims of the built-in class are also grown and snapshotted; the administrator deletes the snapshots that say that they have failed.
 
+use podium_control::snapshot::{CLASSES as SNAPSHOT_CLASSES, SNAPSHOTS};
 use podium_types::kind::resources::{
     self, DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
     STATEFUL_SETS,
 };
+use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::storage::{self, NO_PROVISIONER};
 use podium_types::{ObjectKey, Propagation};
 use serde_json::{Value, json};
 
 use super::draw::{below, one_in};
 use super::workloads::{HERE, either, lasting, name, object, pod_spec};
-use super::{Users, uid_of};
+use super::{Users, namespace_object, uid_of};
 use crate::access::Request;
+use crate::agent::disks::LOCAL;
 use crate::agent::drawn;
 use crate::drivers::{self, FAR, NEAR};
 use crate::executor::Life;
@@ -22,23 +26,38 @@ use crate::runtime::{Sleep, spawn_in};
 /// The claim of the Deployment, and the Deployment.
 const SHARED: &str = "shared";
 /// Each with its provisioner, and when its claims are bound.
-const CLASSES: [(&str, &str, &str); 3] = [
+const CLASSES: [(&str, &str, &str); 4] = [
     ("soon", FAR, "Immediate"),
     ("late", NEAR, "WaitForFirstConsumer"),
     ("by-hand", NO_PROVISIONER, "Immediate"),
+    (LOCAL, LOCAL_DRIVER, "WaitForFirstConsumer"),
 ];
+/// The definitions of the kinds of snapshots, as they ship.
+const DEFINITIONS: &str = include_str!("../../../api/src/shipped/snapshot.storage.k8s.io.json");
+const SNAPSHOT_VERSION: &str = "snapshot.storage.k8s.io/v1";
 
 impl Users {
     /// Makes the classes, and starts the drivers and the administrator.
     pub async fn offer_storage(&self) {
         let named = |kind, name| json!({"apiVersion": "storage.k8s.io/v1", "kind": kind, "metadata": {"name": name}});
-        let mut object = named("CSIDriver", NEAR);
-        object["spec"] = json!({"attachRequired": false});
-        self.access.insist(Request::Create { resource: resources::CSI_DRIVERS, object }).await;
+        // The room of machines is told there.
+        let object = namespace_object("kube-system");
+        self.access.insist(Request::Create { resource: resources::NAMESPACES, object }).await;
+        for object in serde_json::from_str::<Vec<Value>>(DEFINITIONS).unwrap_or_default() {
+            let resource = resources::CUSTOM_RESOURCE_DEFINITIONS;
+            self.access.insist(Request::Create { resource, object }).await;
+        }
+        for name in [NEAR, LOCAL_DRIVER] {
+            let mut object = named("CSIDriver", name);
+            object["spec"] =
+                json!({"attachRequired": false, "storageCapacity": name == LOCAL_DRIVER});
+            self.access.insist(Request::Create { resource: resources::CSI_DRIVERS, object }).await;
+        }
         for (name, provisioner, mode) in CLASSES {
             let mut object = named("StorageClass", name);
             (object["provisioner"], object["volumeBindingMode"]) =
                 (json!(provisioner), json!(mode));
+            object["allowVolumeExpansion"] = json!(name == LOCAL);
             self.access
                 .insist(Request::Create { resource: resources::STORAGE_CLASSES, object })
                 .await;
@@ -56,7 +75,7 @@ impl Users {
 
     async fn touch_a_claim(&self) {
         let gone = || either(Propagation::Background, Propagation::Foreground);
-        match below(24) {
+        match below(31) {
             0..3 => self.apply(STATEFUL_SETS, stateful_set()).await,
             3 => self.apply(DEPLOYMENTS, sharing()).await,
             4..6 => self.apply(PODS, with_scratch()).await,
@@ -67,8 +86,37 @@ impl Users {
             13..16 => self.end(CLAIMS, Propagation::Background).await,
             16..21 => self.delete_pod(gone()).await,
             21 => self.delete_volume().await,
+            22..25 => self.grow().await,
+            25..28 => self.take_snapshot().await,
+            28 => self.end(SNAPSHOTS, Propagation::Background).await,
             _ => self.cordon().await,
         }
+    }
+
+    /// Some claim of the built-in class that is bound.
+    fn local_claim(&self) -> Option<ObjectKey> {
+        let rules = self.cluster.rules();
+        let bound = rules.of("persistentvolumeclaims").filter(|(_, claim)| {
+            storage::class_of(claim) == LOCAL && text(claim, "/status/phase") == "Bound"
+        });
+        let keys: Vec<ObjectKey> = bound.map(|(key, _)| key.clone()).collect();
+        let index = usize::try_from(below(keys.len() as u64)).unwrap_or(0);
+        keys.into_iter().nth(index)
+    }
+
+    /// It may also ask for less than before, which the API lets pass only while that has not been granted.
+    async fn grow(&self) {
+        let Some(key) = self.local_claim() else { return };
+        let size = format!("{}Gi", 2 + below(4));
+        let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        self.access.call(Request::Patch { key, part: None, patch }).await;
+    }
+
+    async fn take_snapshot(&self) {
+        let Some(claim) = self.local_claim() else { return };
+        let spec = json!({"volumeSnapshotClassName": LOCAL, "source": {"persistentVolumeClaimName": claim.name}});
+        let name = format!("moment-{}", below(6));
+        self.apply(SNAPSHOTS, object(SNAPSHOT_VERSION, "VolumeSnapshot", &name, &spec)).await;
     }
 
     async fn delete_pod(&self, propagation: Propagation) {
@@ -113,6 +161,19 @@ fn chores(rules: &Rules) -> Vec<Request> {
     if !rules.objects().contains_key(&ObjectKey::new(CLAIMS, HERE, SHARED)) {
         requests.push(Request::Create { resource: CLAIMS, object: claim(SHARED) });
     }
+    // Not with the other classes: a server that has not heard of the kind yet refuses it.
+    if rules.of("volumesnapshotclasses").next().is_none() {
+        let object = json!({
+            "apiVersion": SNAPSHOT_VERSION, "kind": "VolumeSnapshotClass", "metadata": {"name": LOCAL},
+            "driver": LOCAL_DRIVER, "deletionPolicy": "Delete",
+        });
+        requests.push(Request::Create { resource: SNAPSHOT_CLASSES, object });
+    }
+    // One that cannot be taken keeps its claim from going.
+    let failed = rules.of("volumesnapshots").filter(|(_, snapshot)| {
+        !is_deleting(snapshot) && !text(snapshot, "/status/error/message").is_empty()
+    });
+    requests.extend(failed.map(|(key, snapshot)| delete(key, snapshot)));
     requests
 }
 
@@ -130,7 +191,8 @@ fn by_hand() -> Value {
 }
 
 fn claim_spec() -> Value {
-    let (class, ..) = CLASSES[usize::try_from(below(3)).unwrap_or(0)];
+    // Two of five are of the built-in class, which is the last.
+    let (class, ..) = CLASSES[usize::try_from(below(5).min(3)).unwrap_or(0)];
     json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "storageClassName": class})
 }
 

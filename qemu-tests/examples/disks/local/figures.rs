@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
 
-use super::{claim, pod, shell, wait_ready};
+use super::{claim, pod};
 
 const ROUNDS: usize = 3;
 const MIB: u32 = 128;
@@ -42,7 +42,7 @@ pub(super) fn story() -> anyhow::Result<()> {
         "pod-security.kubernetes.io/enforce=privileged",
     ])?;
     rig.apply(&(claim("bench", "1Gi") + BENCH))?;
-    wait_ready(&rig, &["bench"])?;
+    rig.wait_for_pods("default", &["bench"])?;
     for (place, port) in [("bare", "7001"), ("local", "7000")] {
         let syncs = median(|_| synced_writes(&rig, place, port))?;
         let write = format!("if=/dev/zero of=/{place}/file count={MIB} conv=fsync");
@@ -87,7 +87,7 @@ fn mib_per_second(rig: &Rig, dd: &str) -> anyhow::Result<f64> {
     let script = format!(
         "read a x < /proc/uptime; dd bs=1M {dd} 2>/dev/null; read b x < /proc/uptime; echo $a $b"
     );
-    let said = shell(rig, "bench", &script)?;
+    let said = rig.strict_shell("default", "bench", &script)?;
     let (began, ended) = said.split_once(' ').context("two times")?;
     Ok(f64::from(MIB) / (ended.parse::<f64>()? - began.parse::<f64>()?))
 }

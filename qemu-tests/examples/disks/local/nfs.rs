@@ -11,7 +11,7 @@ use podium_qemu_tests::process::Child;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, blank};
 use podium_switch::OutsidePort;
 
-use super::{claim, pod, shell, wait_ready};
+use super::{claim, pod};
 
 /// Half of what a scenario waits for anything, and far more than a shutdown takes that waits for no server.
 const SHUTDOWN: Duration = Duration::from_secs(150);
@@ -96,7 +96,7 @@ fn tell(rig: &mut Rig, server: &mut Server) -> anyhow::Result<()> {
     let pods =
         [pod("counter", shared, COUNT), pod("dirty", EXPORT, DIRTY), pod("idle", EXPORT, IDLE)];
     rig.apply(&(CLASS.to_owned() + &pods.concat()))?;
-    wait_ready(rig, &["counter", "dirty", "idle"])?;
+    rig.wait_for_pods("default", &["counter", "dirty", "idle"])?;
     let volume = rig.kubectl.run(&["get", "pvc/shared", "-o=jsonpath={.spec.volumeName}"])?;
     rig.until("numbers", |rig| Ok((counted(rig)? >= 10).then_some(())))?;
 
@@ -117,7 +117,7 @@ fn tell(rig: &mut Rig, server: &mut Server) -> anyhow::Result<()> {
     rig.until("the folder's end", |_| Ok((!server.exported(&volume).exists()).then_some(())))?;
 
     rig.apply(&pod("dirty", EXPORT, DIRTY))?;
-    wait_ready(rig, &["dirty"])?;
+    rig.wait_for_pods("default", &["dirty"])?;
     server.kill()?;
     let began = Instant::now();
     ensure!(rig.cluster.machine(0).shut_down(SHUTDOWN)?, "the machine waits for the server");
@@ -131,8 +131,8 @@ fn nobody_else_waits(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(
         &[pod("late", EXPORT, IDLE), claim("own", "16Mi"), pod("other", own, IDLE)].concat(),
     )?;
-    wait_ready(rig, &["other"])?;
-    shell(rig, "other", "echo fine > /data/file; sync /data/file")?;
+    rig.wait_for_pods("default", &["other"])?;
+    rig.strict_shell("default", "other", "echo fine > /data/file; sync /data/file")?;
     rig.kubectl.run(&[
         "get",
         "--raw",

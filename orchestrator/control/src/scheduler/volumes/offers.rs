@@ -6,6 +6,7 @@ use podium_types::Quantity;
 use podium_types::k8s::api::core::v1::Node;
 
 use super::{Choice, Promises};
+use crate::disks;
 use crate::storage::{Capacity, Claim, Class, Driver, Link, Volume};
 use crate::world::World;
 
@@ -55,6 +56,9 @@ impl<'a> Offers<'a> {
         }
         if self.class.provisioner.is_none() {
             return Err("node(s) didn't find available persistent volumes to bind");
+        }
+        if disks::refusal(claim, self.class).is_some() {
+            return Err("node(s) cannot have a claim that the driver of its class refuses");
         }
         if !self.class.allows(node) {
             return Err("node(s) were outside the allowedTopologies of a StorageClass");

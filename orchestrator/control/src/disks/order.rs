@@ -1,12 +1,15 @@
-//! What an Allotment asks of its node, and what the node answers: pure.
+//! What an Allotment asks of its node, and what the node answers: pure. The node and the simulator run it; no leader does.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentStatus};
 
 /// The one thing to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Task {
+pub enum Task {
+    /// It has never been made, as far as the node has said.
     Make,
+    /// It is smaller than ordered.
     Grow,
+    /// It is ordered to go.
     Erase,
     /// It was made and is not there. Another is never made in its place: it would be empty.
     Miss,
@@ -17,7 +20,8 @@ pub(super) enum Task {
 const LOST: &str = "its file is on no disk of the machine: that was reset, or a disk is missing";
 
 /// `there`: whether the node has it now.
-pub(super) fn task(allotment: &Allotment, there: bool) -> Option<Task> {
+#[must_use]
+pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
     let Allotment { spec, status, .. } = allotment;
     match status.phase {
         Some(AllotmentPhase::Erased) => None,
@@ -30,11 +34,8 @@ pub(super) fn task(allotment: &Allotment, there: bool) -> Option<Task> {
 }
 
 /// The status after a task that has given this size, or has failed so.
-pub(super) fn answer(
-    before: &AllotmentStatus,
-    task: Task,
-    done: Result<u64, String>,
-) -> AllotmentStatus {
+#[must_use]
+pub fn answer(before: &AllotmentStatus, task: Task, done: Result<u64, String>) -> AllotmentStatus {
     let (phase, bytes, message) = match (task, done) {
         (Task::Make | Task::Grow, Ok(bytes)) => (Some(AllotmentPhase::Ready), bytes, String::new()),
         (Task::Erase, Ok(_)) => (Some(AllotmentPhase::Erased), 0, String::new()),
