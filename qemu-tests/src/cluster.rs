@@ -131,6 +131,19 @@ impl ClusterOptions {
         }
     }
 
+    /// The first machine keeps the state alone, and so many more are its workers.
+    #[must_use]
+    pub fn with_workers(self, workers: u16) -> Self {
+        Self {
+            machines: 1 + workers,
+            expect: Some(1),
+            adjust: |config| config.cluster.voters = Some(1),
+            // Each would form a cluster of its own.
+            adjust_one: |machine, config| config.cluster.expect = Some(u32::from(machine == 0)),
+            ..self
+        }
+    }
+
     fn expected(&self) -> u32 {
         let open = (0..self.machines).filter(|it| !self.wiring.hides(*it));
         self.expect.unwrap_or_else(|| open.take(VOTERS.into()).map(|_| 1).sum())

@@ -390,11 +390,11 @@ impl Parts {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener =
             podium_peer::bind(address).with_context(|| format!("pass the API on at {address}"))?;
-        let directory = self.directory.clone();
+        let (directory, own) = (self.directory.clone(), self.machine.addresses.clone());
         let voters = move || {
-            let directory = directory.borrow();
+            let (directory, own) = (directory.borrow(), own.borrow());
             let voters = directory.values().filter(|entry| entry.voter);
-            let first = voters.filter_map(|entry| entry.addresses.first().copied());
+            let first = voters.filter_map(|entry| entry.address_for(&own));
             first.map(|address| SocketAddr::new(address, API_PORT)).collect()
         };
         Ok(tokio::spawn(async move {

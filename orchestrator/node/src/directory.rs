@@ -26,6 +26,14 @@ pub(crate) struct Entry {
     pub(crate) voter: bool,
 }
 
+impl Entry {
+    /// Where a machine with these addresses calls it: at its first of a family that both have.
+    pub(crate) fn address_for(&self, own: &[IpAddr]) -> Option<IpAddr> {
+        let is_shared = |it: &IpAddr| own.iter().any(|own| own.is_ipv4() == it.is_ipv4());
+        self.addresses.iter().copied().find(is_shared)
+    }
+}
+
 /// All machines, by name.
 pub(crate) type Directory = BTreeMap<String, Entry>;
 

@@ -67,12 +67,7 @@ spec:
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 fn story() -> anyhow::Result<()> {
-    let mut options = blank("disks-csi")?;
-    (options.machines, options.expect) = (3, Some(1));
-    // The others are workers, and each would form a cluster of its own.
-    options.adjust = |config| config.cluster.voters = Some(1);
-    options.adjust_one = |machine, config| config.cluster.expect = Some(u32::from(machine == 0));
-    let mut rig = Rig::boot(&options)?;
+    let mut rig = Rig::boot(&blank("disks-csi")?.with_workers(2))?;
     life(&mut rig).with_context(|| {
         let logs = kubectl(&rig, "logs -l app=driver --prefix --tail=40 --ignore-errors");
         let events = kubectl(&rig, "get events");

@@ -19,7 +19,11 @@ const SCENARIOS: [Scenario; 2] = [
 fn a_network_changes_under_way() -> anyhow::Result<()> {
     let mut options = blank("traffic-changing")?;
     (options.machines, options.wiring.ipv6) = (2, true);
-    let mut rig = Rig::boot(&options)?;
+    // The rig knows machines by their addresses of IPv4.
+    let mut rig = Rig::prepare(&options)?;
+    rig.cluster.power_on()?;
+    rig.wait_for_line(1, &["is ready: https://[fd77::11]:6443"])?;
+    rig.until("both to be Ready", |rig| Ok((rig.ready_nodes()?.len() == 2).then_some(())))?;
     rig.kubectl = rig.kubectl_of(0)?;
     rig.add_ipv6()?;
     rig.apply(&format!("{}---{}", client_on("client", "n1"), client_on("far", "n2")))?;

@@ -15,9 +15,7 @@ const PACE: Duration = Duration::from_millis(20);
 const NODE: &str = r#"for p in /proc/[0-9]*; do [ "$(tr -d '\0' <$p/cmdline)" = /node ] && echo ${p#/proc/}; done 2>/dev/null; true"#;
 
 fn no_visitor_of_the_gateway_notices() -> anyhow::Result<()> {
-    let mut options = blank("traffic-gateway")?;
-    (options.machines, options.expect) = (2, Some(1));
-    let mut rig = Rig::boot(&options)?;
+    let mut rig = Rig::boot(&blank("traffic-gateway")?.with_workers(1))?;
     rig.apply(SHOP)?;
     let certificate = rig.certify_shop()?;
     rig.wait_for_pods("gateway", &["inspector"])?;

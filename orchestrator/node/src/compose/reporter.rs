@@ -1,6 +1,6 @@
 //! What the console says of the node.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -82,7 +82,7 @@ impl Reporter {
                 was_ready = true;
             }
             let address = self.addresses.borrow().first().copied();
-            let url = address.map(|address| format!("https://{address}:{API_PORT}"));
+            let url = address.map(|it| format!("https://{}", SocketAddr::new(it, API_PORT)));
             let message = trouble.or(url.filter(|_| ready)).unwrap_or_else(|| "it starts".into());
             let name = self.name.borrow_and_update().clone();
             let health = self.health.borrow_and_update().clone();
