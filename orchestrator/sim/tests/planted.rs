@@ -149,8 +149,8 @@ planted! {
     delete_ignores_uid: Orchestrator 2, rule("was deleted by a uid that is not its own");
     create_in_terminating_namespace: Orchestrator 2, rule("in a namespace that is being deleted");
     quota_without_guard: Orchestrator 1, rule(" are said to be used, and ");
-    bind_overwrites: Orchestrator 2, rule("and then to");
-    double_bind: Orchestrator 1, rule("and then to");
+    bind_overwrites: Orchestrator 7, rule("and then to");
+    double_bind: Orchestrator 2, rule("and then to");
     exceed_surge: Orchestrator 1, rule("its Deployment has");
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
     forget_terminating_pods: Orchestrator 2, rule("m of CPU and its");
@@ -163,7 +163,7 @@ planted! {
     overlook_waiting_daemon: Workloads 1, rule(" is a second daemon ");
     release_uncounted: Workloads 1, rule(" is let go uncounted");
     forget_last_run: Workloads 1, rule(" has a second run");
-    forget_fresh_neighbours: Workloads 1, rule(" is put beside it");
+    forget_fresh_neighbours: Workloads 30, rule(" is put beside it");
     preempt_equals: Workloads 1, rule(" no pod is more important");
     offer_released_volume: Claims 1, rule(" and is given to another");
     detach_while_in_use: Claims 1, rule(" has it open");

@@ -19,11 +19,7 @@ const SCENARIOS: [Scenario; 2] = [
 fn a_network_changes_under_way() -> anyhow::Result<()> {
     let mut options = blank("traffic-changing")?;
     (options.machines, options.wiring.ipv6) = (2, true);
-    // The rig knows machines by their addresses of IPv4.
-    let mut rig = Rig::prepare(&options)?;
-    rig.cluster.power_on()?;
-    rig.wait_for_line(1, &["is ready: https://[fd77::11]:6443"])?;
-    rig.until("both to be Ready", |rig| Ok((rig.ready_nodes()?.len() == 2).then_some(())))?;
+    let mut rig = Rig::boot(&options)?;
     rig.kubectl = rig.kubectl_of(0)?;
     rig.add_ipv6()?;
     rig.apply(&format!("{}---{}", client_on("client", "n1"), client_on("far", "n2")))?;
@@ -102,7 +98,11 @@ fn with_ipv6_alone(machine: u16, config: &mut Document) {
 fn a_machine_has_ipv6_alone() -> anyhow::Result<()> {
     let mut options = blank("traffic-ipv6-alone")?;
     (options.machines, options.expect, options.adjust_one) = (2, Some(1), with_ipv6_alone);
-    let mut rig = Rig::boot(&options)?;
+    // The rig knows machines by their addresses of IPv4.
+    let mut rig = Rig::prepare(&options)?;
+    rig.cluster.power_on()?;
+    rig.wait_for_line(1, &["is ready: https://[fd77::11]:6443"])?;
+    rig.until("both to be Ready", |rig| Ok((rig.ready_nodes()?.len() == 2).then_some(())))?;
     rig.kubectl = rig.kubectl_of(0)?;
     rig.add_ipv6()?;
     rig.apply(&client_on("client", "n1"))?;
