@@ -12,17 +12,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nix::sched::{CloneFlags, unshare};
 use podium_disks::{DiskError, Disks, Layout, Order, thaw_all};
 use podium_init::ext4::{self, Superblock, VOLUMES};
-use rustix::mount::{MountPropagationFlags, mount_change};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 
 const MIB: u64 = 1 << 20;
 
-/// A machine with the disk `data` of 256 MiB, which is itself a volume.
+/// A machine with the disk `data` of 256 MiB, on a loop device.
 struct Machine {
     layout: Layout,
     disks: Disks,
     /// The file of that disk.
     disk: PathBuf,
-    outer: Disks,
     _folder: tempfile::TempDir,
 }
 
@@ -38,16 +37,14 @@ impl Machine {
             let bytes = podium_image::template::make_volume(folder.path(), *template);
             fs::write(at(template.name), bytes.expect("mke2fs")).expect("a template");
         }
-        let (others, templates) = (at("none"), folder.path().to_owned());
-        let outer = Layout { state: at("outer"), others, given: Vec::new(), templates };
-        let given = vec!["data".to_owned()];
-        let layout =
-            Layout { state: at("state"), others: at("outer/open"), given, ..outer.clone() };
-        let outer = Disks::new(outer);
-        outer.make(&order("data", 256)).expect("a disk");
-        outer.mount("data", &[]).expect("mounted");
-        let (disks, disk) = (Disks::new(layout.clone()), at("outer/data.ext4"));
-        Self { layout, disks, disk, outer, _folder: folder }
+        // By other means than volumes are made: how full the host's disk is must not matter.
+        let disk = at("data.ext4");
+        File::create(&disk).and_then(|file| file.set_len(256 * MIB)).expect("a file");
+        ext4::make(&at(VOLUMES[1].name), &disk).expect("a file system");
+        plug(&disk, &at("disks/data"));
+        let (given, templates) = (vec!["data".to_owned()], folder.path().to_owned());
+        let layout = Layout { state: at("state"), others: at("disks"), given, templates };
+        Self { disks: Disks::new(layout.clone()), layout, disk, _folder: folder }
     }
 
     fn mounted(&self, order: &Order<'_>) -> PathBuf {
@@ -69,8 +66,17 @@ impl Drop for Machine {
         for name in ["a", "b", "c"] {
             let _ = self.disks.close(name);
         }
-        let _ = self.outer.close("data");
+        for disk in ["data", "after"] {
+            let _ = unmount(self.layout.others.join(disk), UnmountFlags::DETACH);
+        }
     }
+}
+
+/// Mounts the file of a disk.
+fn plug(disk: &Path, folder: &Path) {
+    fs::create_dir_all(folder).expect("a folder");
+    let mounted = Command::new("mount").arg("-oloop").args([disk, folder]).status();
+    assert!(mounted.expect("mount").success());
 }
 
 fn order(name: &str, mib: u64) -> Order<'_> {
@@ -124,14 +130,13 @@ fn what_was_synced_is_on_the_disk_below() {
     let machine = Machine::new();
     write_synced(&machine.mounted(&order("a", 16)).join("file"), b"kept").expect("written");
     // The disk as a power cut would leave it: what its file has now, and nothing of any cache above.
-    fs::copy(&machine.disk, machine.disk.with_file_name("after.ext4")).expect("a copy");
-    machine.outer.mount("after", &[]).expect("its journal is replayed");
+    let after = machine.disk.with_file_name("after.ext4");
+    fs::copy(&machine.disk, &after).expect("a copy");
+    plug(&after, &machine.layout.others.join("after"));
     machine.disks.close("a").expect("closed");
-    machine.outer.close("data").expect("gone");
+    unmount(machine.layout.others.join("data"), UnmountFlags::DETACH).expect("gone");
     let found = machine.disks.mount("a", &[]).expect("found on the other disk");
     assert_eq!(fs::read(found.join("file")).expect("there"), b"kept");
-    machine.disks.close("a").expect("closed");
-    machine.outer.close("after").expect("closed");
 }
 
 #[test]
