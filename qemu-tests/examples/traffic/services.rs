@@ -20,8 +20,9 @@ const SERVICES: &str = "/api/v1/namespaces/default/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 /// Only so many Services get endpoints: emulated machines take minutes for ten thousand writes as it is.
 const WITH_ENDPOINTS: usize = 1000;
-/// Writes that are under way together share a transaction of the log.
-const WRITERS: usize = 32;
+/// Writes that are under way together share a transaction of the log. Not more: until its handshake is over each is a stranger, and
+/// those of one address displace each other.
+const WRITERS: usize = 8;
 const ROUNDS: usize = 200;
 
 fn slice(index: usize, last: usize) -> Value {
