@@ -27,6 +27,8 @@ RUN_PACKAGES = ovmf qemu-system-x86 skopeo
 METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
 # To look at the web page. A Node.js from elsewhere brings its own npm.
 BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
+# A router and an NFS server that others have written.
+PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
 RELEASE_PACKAGES = qemu-utils xorriso
 TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
 
@@ -208,7 +210,7 @@ bench: image test-deps
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
-	$(call install,$(METAL_PACKAGES) curl)
+	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) curl)
 	$(call install,$(BROWSER_PACKAGES))
 	$(CLIPPY) cargo build $(TESTS) --examples --message-format json-render-diagnostics > .podium/artifacts.json
 	PODIUM=$(PODIUM) $(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
