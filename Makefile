@@ -71,7 +71,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort)"
 	@echo "make down    shut it down"
@@ -81,7 +81,8 @@ help:
 	@echo "make long    the scenarios, planted bugs and seeds that CI has no time for"
 	@echo "make campaign  look for mistakes for an hour (MINUTES=$(MINUTES))"
 	@echo "make bench   measure the figures of docs/benchmarks.md again"
-	@echo "make scale   the control plane under hollow nodes (NODES=1000 PODS=10000)"
+	@echo "make scale   the control plane under hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
+	@echo "make soak    three members under changes and faults, for two hours"
 	@echo "make sim     repeat one simulated run          (SEED=$(SEED) STEPS=$(STEPS))"
 
 up: image run-deps
@@ -155,10 +156,10 @@ deny:
 	@# The advisory database is checked where this machine has a copy of it.
 	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi
 
-# Namespaces and control groups need root; tests that need them run as root or fail.
+# Namespaces and control groups need root; tests that need them run as root or fail. Those of mirrors run in `vm`.
 unit: test-deps
 	$(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E") $(CLIPPY) \
-	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + $(PLANTED))'
+	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED))'
 
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
@@ -176,6 +177,7 @@ sim-all: simulator
 	$(RELEASE)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
 	$(RELEASE)/podium-sim run --load tenants --nodes 3 --seeds 2
 	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
+	$(RELEASE)/podium-sim volumes --seeds 1000 --fresh 200
 
 # Each of them is run for each of the guarantees.
 loss-all: simulator
@@ -185,13 +187,14 @@ loss-all: simulator
 planted:
 	$(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '($(PLANTED)) - ($(LONG))'
 
-# The data path's own tests run on the shipped kernel, too: it has what the host's may lack.
-DATAPLANE_TESTS = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
-	sed -n '/podium-dataplane/s|.*"executable":"\([^"]*/kernel-[^"]*\)".*|\1|p')
+# A crate's test program, to be run on the shipped kernel: it has what the host's may lack.
+program = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
+	sed -n '/$(1)/s|.*"executable":"\([^"]*/$(2)-[^"]*\)".*|\1|p')
 
 # The rig's own tests, and the scenarios that boot the image.
 vm: test-deps
-	PODIUM=$(PODIUM) PODIUM_DATAPLANE_TESTS=$(DATAPLANE_TESTS) PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
+	PODIUM_DATAPLANE_TESTS=$(call program,podium-dataplane,kernel) PODIUM_MIRROR_TESTS=$(call program,podium-disks,mirror) \
+	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
 	-E 'package(podium-qemu-tests) - ($(LONG))'
 
 # All that the gate has no time for, or only for less of.
@@ -231,10 +234,16 @@ fuzz: build-deps
 	PODIUM_FUZZ=$(SEED) PODIUM_FUZZ_SEEDS=$(CORPUS) $(FUZZ)/target/$(TARGET)/release/podium-fuzz $(CORPUS) -verbosity=0 -print_final_stats=1 \
 	-seed=$(SEED) -max_total_time=$$(($(MINUTES) * 60)) -timeout=10 -rss_limit_mb=1024 -artifact_prefix=$(FUZZ)/found/ 2>&1
 
-# The control plane in one process, under hollow nodes: docs/scale.md. STORIES=spread,death for more than growing and resting.
+# The control plane under hollow nodes, over the wire: docs/scale.md. STORIES=pods,death for less than all.
 scale: build-deps
 	cargo run --release --locked -p podium-scale -- $(if $(filter command%,$(origin NODES)),--nodes $(NODES)) \
+	$(if $(MEMBERS),--members $(MEMBERS)) $(if $(FACTOR),--factor $(FACTOR)) \
 	$(if $(PODS),--pods $(PODS)) $(if $(STORIES),--stories $(STORIES)) $(if $(DEADLINE),--deadline $(DEADLINE))
+
+# Three members under changes and faults, for two hours or MINUTES: docs/soak.md. Several SEEDs may run side by side.
+soak: build-deps
+	cargo run --release --locked -p podium-node --example soak -- \
+	$(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 clean:
 	rm -rf .podium/clusters .podium/image

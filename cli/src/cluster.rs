@@ -11,6 +11,7 @@ use clap::Subcommand;
 use crate::connect::Where;
 use voters::Word;
 
+mod backup;
 mod drops;
 pub(crate) mod form;
 mod kubeconfig;
@@ -22,11 +23,15 @@ pub(crate) mod objects;
 mod page;
 mod path;
 mod recover;
+mod rotate;
 mod status;
+mod store_keys;
 mod support;
+mod token;
 mod top;
 mod upgrade;
 mod user;
+mod volumes;
 mod voters;
 mod why;
 
@@ -53,6 +58,14 @@ pub(crate) enum Command {
     /// Let people in with a kubeconfig of their own, and out again.
     #[command(subcommand)]
     User(user::Command),
+    /// Show where the copies of replicated volumes are, and what a lost machine would cost.
+    Volumes(volumes::Options),
+    /// Replace the cluster's authority, its keys for tokens, or the administrator's key.
+    #[command(subcommand)]
+    Rotate(rotate::What),
+    /// Make, list and revoke what lets machines in.
+    #[command(subcommand)]
+    Token(token::Command),
     /// Show who keeps the cluster's state, and who may.
     Voters(Where),
     /// Let a machine vote, instead of another.
@@ -71,6 +84,11 @@ pub(crate) enum Command {
     Upgrade(upgrade::Options),
     /// Have one machine go on alone when most of those that keep the cluster's state are lost.
     Recover(recover::Options),
+    /// Take backups of the cluster and its volumes, and look into them.
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Make a new cluster of blank machines the one of a backup.
+    Restore(backup::restore::Options),
 }
 
 /// Runs one of the commands.
@@ -86,6 +104,9 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Support(options) => support::run(dir, &options),
         Command::Kubeconfig(options) => kubeconfig::run(dir, &options),
         Command::User(command) => user::run(dir, &command),
+        Command::Volumes(options) => volumes::run(dir, &options),
+        Command::Rotate(what) => rotate::run(dir, &what),
+        Command::Token(command) => token::run(dir, &command),
         Command::Voters(at) => voters::list(dir, &at),
         Command::Promote(machine) => voters::say(dir, &machine, Word::Promote),
         Command::Demote(machine) => voters::say(dir, &machine, Word::Demote),
@@ -94,6 +115,8 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Load(options) => load::run(dir, &options),
         Command::Unload(options) => load::unload(dir, &options),
         Command::Upgrade(options) => upgrade::run(dir, &options),
+        Command::Backup(command) => backup::run(dir, &command),
+        Command::Restore(options) => backup::restore::run(dir, &options),
         Command::Recover(options) => recover::run(dir, &options),
     }
 }

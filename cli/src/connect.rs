@@ -88,6 +88,24 @@ impl Where {
         (own.cluster == context.cluster).then_some(rig)
     }
 
+    /// The kubeconfigs that may have the cluster: those that kubectl would read, and a rig's.
+    pub(crate) fn kubeconfigs(&self, dir: &Path) -> Vec<PathBuf> {
+        let mut files = kubeconfig::files(self.kubeconfig.as_deref());
+        if !self.is_by_kubeconfig(dir) {
+            files.push(self.secrets.folder(dir).join("kubeconfig"));
+        }
+        if let Some(rig) = self.rig(dir) {
+            files.push(rig.kubeconfig());
+            files.extend(kubeconfig::merge::noted(&rig));
+        }
+        files
+    }
+
+    /// The folder that may have the secrets of the cluster of this name.
+    pub(crate) fn folder(&self, dir: &Path, name: &str) -> PathBuf {
+        self.secrets.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(name))
+    }
+
     fn is_by_kubeconfig(&self, dir: &Path) -> bool {
         let Secrets { name, endpoint, credentials } = &self.secrets;
         if self.kubeconfig.is_some() || self.context.is_some() {

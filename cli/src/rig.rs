@@ -18,6 +18,8 @@ mod snapshot;
 pub(crate) mod supervise;
 mod up;
 
+pub(crate) use fault::duration;
+
 /// The rig that is meant if none is named.
 pub(crate) const DEFAULT: &str = "demo";
 

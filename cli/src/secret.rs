@@ -13,9 +13,10 @@ pub(crate) fn random() -> anyhow::Result<[u8; 32]> {
     Ok(bytes)
 }
 
-/// Writes a file that only its owner reads, and never over another.
+/// Writes a file that only its owner reads, and never over another. It is on the disk then.
 pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
+    let written =
+        file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     written.with_context(|| path.display().to_string())
 }

@@ -34,7 +34,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = 5;
 /// An Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
 /// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
@@ -51,6 +51,8 @@ pub struct MachineConfig {
     pub machine: Machine,
     /// Where container images come from; registries that are not listed are asked directly.
     pub registries: Vec<Registry>,
+    /// Who has to have signed which images; others need no signature.
+    pub image_signatures: Vec<ImageSignatures>,
     /// How patient the machine is.
     pub timings: Timings,
     /// If it boots blank machines on its network: what is special about them. [`document::for_newcomer`] makes their config.
@@ -68,6 +70,8 @@ pub struct Cluster {
     pub token: Token,
     /// The secret of the machines that may vote. Where the voters have none, all machines may.
     pub voter_token: Option<Token>,
+    /// What lets it in, instead of these two; of no use once it has joined.
+    pub join_token: Option<Token>,
     /// The administrator's public key: SubjectPublicKeyInfo in DER, ECDSA P-256, 91 bytes.
     pub admin_key: Vec<u8>,
     /// How many machines must see each other before they form the cluster; 0 for one that only joins.
@@ -145,6 +149,15 @@ pub struct Registry {
     pub host: String,
     /// Tried in order, before the host itself.
     pub mirrors: Vec<Mirror>,
+}
+
+/// Who has to have signed some images. Of the rules that an image falls under, the longest counts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageSignatures {
+    /// `*`, a registry, or a path in one.
+    pub images: String,
+    /// One of them has to have signed: SubjectPublicKeyInfo in DER, ECDSA P-256. With none, no signature is needed.
+    pub keys: Vec<Vec<u8>>,
 }
 
 /// One place that serves the images of a registry.

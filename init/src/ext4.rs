@@ -66,19 +66,36 @@ pub enum TemplateError {
 /// # Errors
 /// [`TemplateError`].
 pub fn make(template: &Path, device: &Path) -> Result<(), TemplateError> {
+    let partition = fs::File::options().write(true).open(device).map_err(TemplateError::Write)?;
+    write(template, &partition, 0, begin_elsewhere)
+}
+
+/// The same into a file that is all zeroes, so many bytes behind its beginning. It comes out the same each time.
+///
+/// # Errors
+/// [`TemplateError`].
+pub fn make_in_zeroes(template: &Path, file: &fs::File, from: u64) -> Result<(), TemplateError> {
+    write(template, file, from, |_, _| Ok(()))
+}
+
+fn write(
+    template: &Path,
+    to: &fs::File,
+    from: u64,
+    at_journal: fn(&fs::File, u64) -> io::Result<()>,
+) -> Result<(), TemplateError> {
     let template = fs::read(template).map_err(TemplateError::Read)?;
     let (_, blocks) = unpack(&template).ok_or(TemplateError::Damaged)?;
-    let partition = fs::File::options().write(true).open(device).map_err(TemplateError::Write)?;
     let (first, rest): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(number, _)| *number == 0);
     for part in [rest, first] {
         for (number, block) in part {
-            let at = u64::from(number) * BLOCK_BYTES;
-            partition.write_all_at(block, at).map_err(TemplateError::Write)?;
+            let at = from + u64::from(number) * BLOCK_BYTES;
+            to.write_all_at(block, at).map_err(TemplateError::Write)?;
             if block.starts_with(&JOURNAL) {
-                begin_elsewhere(&partition, at).map_err(TemplateError::Write)?;
+                at_journal(to, at).map_err(TemplateError::Write)?;
             }
         }
-        partition.sync_all().map_err(TemplateError::Write)?;
+        to.sync_all().map_err(TemplateError::Write)?;
     }
     Ok(())
 }

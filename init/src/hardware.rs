@@ -125,10 +125,18 @@ pub fn drives() -> Vec<Drive> {
     entries("/sys/block").iter().filter_map(|folder| drive(folder)).collect()
 }
 
+/// Whether another machine serves a device by NVMe over TCP, as it does the copy of a replicated volume. It may stop answering, and what it
+/// calls its partitions is not to be believed. `device` is the controller, or a subsystem that links to it.
+fn is_far(folder: &Path) -> bool {
+    let device = folder.join("device");
+    let below = fs::read_dir(&device).into_iter().flatten().flatten().map(|entry| entry.path());
+    below.chain([device]).any(|it| text(&it.join("transport")) == "tcp")
+}
+
 fn drive(folder: &Path) -> Option<Drive> {
     let (name, read) = (last(folder), |file: &str| text(&folder.join(file)));
     let sectors: u64 = read("size").parse().ok()?;
-    if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" {
+    if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" || is_far(folder) {
         return None;
     }
     // SCSI has it in a page of its own, behind four bytes.

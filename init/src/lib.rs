@@ -4,6 +4,7 @@
 //! - [`protocol`]: the control socket by which `node` asks PID 1 for status, config, reboot and power-off.
 //! - [`authority`]: how somebody who holds a cluster's token learns the cluster's authority.
 //! - [`ext4`]: file systems from templates, for STATE and for volumes.
+//! - [`device_mapper`]: its devices, for an encrypted STATE and for the gates of [`mirrors`], the volumes that are on several machines.
 //! - [`hardware`]: the machine's network cards, disks and processor, as the kernel shows them.
 //! - [`maintenance`]: what is said to a machine that has no config, or cannot open its disk.
 //! - [`sealing`]: what the keys of an encrypted STATE are made of.
@@ -16,10 +17,12 @@
 
 pub mod authority;
 pub mod config;
+pub mod device_mapper;
 pub mod ext4;
 pub mod hardware;
 pub mod log_filter;
 pub mod maintenance;
+pub mod mirrors;
 pub mod os_image;
 pub mod protocol;
 pub mod recorder;

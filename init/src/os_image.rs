@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// How much of an image it takes to read its [`Manifest`].
 pub const HEAD_BYTES: usize = 256 * 1024;
 /// The store's feature level; a test of the node keeps it equal to `podium_store::FeatureLevel::SUPPORTED`.
-pub const STORE_LEVEL: u32 = 2;
+pub const STORE_LEVEL: u32 = 3;
 /// The section with the manifest.
 pub const SECTION: &str = ".podium";
 /// A longer version would make names in a slot's folder take more entries with a counter than without.

@@ -5,9 +5,10 @@
 //! ```
 //!
 //! In Draining the node stops its pods with their grace; Terminating asks all other processes to end; Killing does not
-//! ask. Then the flight recorder is told why, file systems are unmounted, buffers written, and the machine reboots or powers off.
+//! ask. Then the gates of mirrored volumes are released, the flight recorder is told why, file systems are unmounted, buffers written, and the machine reboots or powers off.
 
 mod file_systems;
+mod mirrors;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -132,6 +133,7 @@ pub(crate) fn signal_all(signal: Signal) {
 
 /// Notes why, unmounts what can be, writes buffers, and ends the machine. Does not return unless the kernel refuses.
 pub(crate) fn finish(shutdown: &Shutdown) {
+    mirrors::release_gates();
     note(&shutdown.end());
     file_systems::close();
     for device in &shutdown.wipes {
@@ -169,6 +171,8 @@ pub(crate) fn reboot_on_panic() {
         let why = format!("init has a bug: {panic}");
         warn(&why);
         note(&why);
+        signal_all(Signal::SIGKILL);
+        mirrors::release_gates();
         rustix::fs::sync();
         std::process::exit(1);
     }));

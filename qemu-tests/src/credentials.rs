@@ -12,6 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use podium_init::config::document;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData as _};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 
 /// Twice the 128 bits that the machine config asks for.
 const TOKEN_BYTES: usize = 32;
@@ -96,7 +98,40 @@ impl Credentials {
     /// # Errors
     /// The file cannot be read.
     pub fn certificate_pem(&self) -> anyhow::Result<String> {
-        read(&self.certificate_file())
+        let key = KeyPair::from_pem(&self.key_pem()?).context("read the administrator's key")?;
+        let (pem, public) = (read(&self.certificate_file())?, key.subject_public_key_info());
+        let der = CertificateDer::from_pem_slice(pem.as_bytes())?;
+        // It is of the key before if the replacement was broken off between the two files.
+        if der.windows(public.len()).any(|it| it == public) { Ok(pem) } else { self_signed(&key) }
+    }
+
+    /// Makes this the administrator's key, also in the folder's configs for machines; gives the files. The one before it is
+    /// `admin.key.old`, for machines that go back to a version which knows only their config's.
+    ///
+    /// # Errors
+    /// A file cannot be written; the folder has a whole key all the same.
+    pub fn replace_key(&self, new: &NewKey) -> anyhow::Result<Vec<PathBuf>> {
+        let old = self.key_pem()?;
+        let public = |pem: &str| {
+            KeyPair::from_pem(pem).map(|it| STANDARD.encode(it.subject_public_key_info()))
+        };
+        let (from, to) = (public(&old)?, public(&new.key_pem)?);
+        let mut files = vec![
+            (self.folder.join("admin.key.old"), old),
+            (self.key_file(), new.key_pem.clone()),
+            (self.certificate_file(), new.administrator_pem()?),
+        ];
+        for path in ["machine.yaml", "worker.yaml"].map(|name| self.folder.join(name)) {
+            let config = read(&path).ok().filter(|config| config.contains(&from));
+            files.extend(config.map(|config| (path, config.replace(&from, &to))));
+        }
+        for (path, text) in &files {
+            let whole = path.with_added_extension("new");
+            secret_file(&whole, text.as_bytes())?;
+            std::fs::rename(&whole, path).with_context(|| path.display().to_string())?;
+        }
+        std::fs::File::open(&self.folder)?.sync_all()?;
+        Ok(files.into_iter().map(|(path, _)| path).collect())
     }
 
     /// The machine config that every machine of the cluster shares. `expect`: how many machines form it.
@@ -151,6 +186,14 @@ impl NewKey {
         let request = CertificateParams::default().serialize_request(&key)?;
         Ok(Self { key_pem: key.serialize_pem(), request: request.der().to_vec() })
     }
+
+    /// The certificate by which it is shown as an administrator's, in PEM.
+    ///
+    /// # Errors
+    /// There are no random numbers.
+    pub fn administrator_pem(&self) -> anyhow::Result<String> {
+        self_signed(&KeyPair::from_pem(&self.key_pem)?)
+    }
 }
 
 fn random_bytes() -> anyhow::Result<Vec<u8>> {
@@ -199,6 +242,21 @@ mod tests {
         assert_eq!(made.token(), opened.token());
         let error = Credentials::create(folder.path()).expect_err("a second creation");
         assert!(error.to_string().contains("never overwritten"), "{error}");
+    }
+
+    #[test]
+    fn another_key_is_in_the_configs_and_has_a_certificate_wherever_that_is_broken_off() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let credentials = Credentials::create(folder.path()).expect("create");
+        let config =
+            || credentials.machine_config("demo", 1).expect("a config").to_yaml().expect("YAML");
+        let (file, before) = (folder.path().join("machine.yaml"), config());
+        let old = credentials.certificate_pem().expect("a certificate");
+        std::fs::write(&file, &before).expect("written");
+        credentials.replace_key(&NewKey::make().expect("a key")).expect("replaced");
+        assert!(config() != before && config() == read(&file).expect("a config"));
+        std::fs::write(credentials.certificate_file(), &old).expect("written");
+        assert_ne!(credentials.certificate_pem().expect("a certificate"), old);
     }
 
     #[test]

@@ -28,6 +28,18 @@ pub fn partition(disk: &Path, number: u64) -> anyhow::Result<Range<u64>> {
 
 /// Flips the lowest bit of the first byte of every `marker` in a sparse file.
 pub(crate) fn flip_bits(path: &Path, marker: &[u8]) -> anyhow::Result<usize> {
+    flip_bits_where(path, marker.len(), |bytes| bytes == marker)
+}
+
+/// The same wherever so many bytes are found to be what is looked for; says how often. The machine must be off.
+///
+/// # Errors
+/// The disk cannot be read or written.
+pub fn flip_bits_where(
+    path: &Path,
+    length: usize,
+    is_it: impl Fn(&[u8]) -> bool,
+) -> anyhow::Result<usize> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut flipped = 0;
     let mut at = 0;
@@ -35,8 +47,8 @@ pub(crate) fn flip_bits(path: &Path, marker: &[u8]) -> anyhow::Result<usize> {
         at = seek(&file, SeekFrom::Hole(start))?;
         let mut bytes = vec![0; usize::try_from(at - start)?];
         file.read_exact_at(&mut bytes, start)?;
-        let found = bytes.windows(marker.len().max(1)).enumerate().filter(|(_, it)| *it == marker);
-        for (offset, _) in found {
+        let found = bytes.windows(length.max(1)).enumerate().filter(|(_, it)| is_it(it));
+        for (offset, marker) in found {
             let first = marker.first().copied().unwrap_or_default();
             file.write_all_at(&[first ^ 1], start + offset as u64)?;
             flipped += 1;

@@ -24,6 +24,7 @@ pub mod layout;
 pub mod links;
 pub mod node_api;
 pub mod page;
+pub mod postgres;
 pub mod process;
 pub mod qmp;
 pub mod registry;

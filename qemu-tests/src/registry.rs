@@ -17,6 +17,7 @@ use crate::process::Child;
 
 pub mod archive;
 pub mod content;
+pub mod signature;
 
 /// The port on the gateway by which the machines reach the registry.
 pub const GATEWAY_PORT: u16 = 5000;

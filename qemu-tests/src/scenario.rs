@@ -21,12 +21,14 @@ mod frozen;
 mod harm;
 mod machines;
 mod pods;
+mod replicated;
 mod visitor;
 mod voters;
 
 pub use administrator::{podium, refused};
 pub use frozen::frozen;
 pub use pods::client_on;
+pub use replicated::Replicated;
 pub use visitor::{SHOP, Visitor};
 
 /// How long a machine may take to become Ready on a busy host.

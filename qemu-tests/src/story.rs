@@ -1,7 +1,7 @@
 //! Stories: claims that take too long for the gate, each with machines of its own. A campaign's program tells those that its
 //! arguments name, or all.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
@@ -38,7 +38,14 @@ pub fn tell(subjects: &[&[Story]]) -> anyhow::Result<()> {
 
 /// Prints how long something has taken since then: on the rig, whose timers are slower, and at real timings.
 pub fn print_time(rig: &Rig, what: &str, since: Instant) {
-    let seconds = since.elapsed().as_secs_f64();
-    let factor = f64::from(rig.cluster.accelerator().0.timings_factor());
+    print_span(rig, what, since.elapsed());
+}
+
+/// The same for something that has taken so long.
+pub fn print_span(rig: &Rig, what: &str, time: Duration) {
+    let seconds = time.as_secs_f64();
+    let config = std::fs::read_to_string(rig.cluster.layout().machine_config()).unwrap_or_default();
+    let said = podium_init::config::decode(&config).map(|it| it.timings.factor);
+    let factor = f64::from(said.unwrap_or(rig.cluster.accelerator().0.timings_factor()));
     println!("{what} after {seconds:.1}s (real timings {:.1}s)", seconds / factor);
 }

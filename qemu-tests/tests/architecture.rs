@@ -9,6 +9,7 @@ use serde_json::Value;
 /// Who may depend on which crates of ours. Tests may use more.
 const EDGES: &[(&str, &[&str])] = &[
     ("podium-types", &[]),
+    ("podium-backup", &["podium-types"]),
     ("podium-link", &[]),
     ("podium-limits", &[]),
     ("podium-telemetry", &[]),
@@ -25,6 +26,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "podium-announce",
             "podium-api",
+            "podium-backup",
             "podium-gateway",
             "podium-images",
             "podium-init",
@@ -41,6 +43,8 @@ const EDGES: &[(&str, &[&str])] = &[
     ("podium-init", &["podium-link"]),
     ("podium-store", &["podium-types"]),
     ("podium-pod", &["podium-types"]),
+    ("podium-replication", &["podium-types"]),
+    ("podium-volume-sim", &["podium-replication", "podium-types"]),
     ("podium-policy", &["podium-types"]),
     ("podium-filter", &["podium-dataplane", "podium-policy"]),
     ("podium-why", &["podium-policy", "podium-types"]),
@@ -53,6 +57,17 @@ const EDGES: &[(&str, &[&str])] = &[
     ("podium-cel", &["podium-api", "podium-types"]),
     ("podium-lead", &["podium-api", "podium-control", "podium-store", "podium-types"]),
     ("podium-peer", &["podium-forming", "podium-limits", "podium-store"]),
+    (
+        "podium-uplink",
+        &[
+            "podium-api",
+            "podium-control",
+            "podium-forming",
+            "podium-peer",
+            "podium-store",
+            "podium-types",
+        ],
+    ),
     (
         "podium-agent",
         &[
@@ -70,6 +85,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "podium-agent",
             "podium-announce",
             "podium-api",
+            "podium-backup",
             "podium-cel",
             "podium-control",
             "podium-dataplane",
@@ -86,11 +102,13 @@ const EDGES: &[(&str, &[&str])] = &[
             "podium-peer",
             "podium-pod",
             "podium-policy",
+            "podium-replication",
             "podium-routes",
             "podium-shipper",
             "podium-store",
             "podium-telemetry",
             "podium-types",
+            "podium-uplink",
         ],
     ),
     (
@@ -103,17 +121,28 @@ const EDGES: &[(&str, &[&str])] = &[
             "podium-pod",
             "podium-store",
             "podium-types",
+            "podium-volume-sim",
         ],
     ),
     (
         "podium-scale",
-        &["podium-api", "podium-control", "podium-lead", "podium-store", "podium-types"],
+        &[
+            "podium-api",
+            "podium-control",
+            "podium-forming",
+            "podium-lead",
+            "podium-peer",
+            "podium-store",
+            "podium-types",
+            "podium-uplink",
+        ],
     ),
     ("podium-image", &["podium-init"]),
     ("podium-qemu-tests", &["podium-image", "podium-init", "podium-switch"]),
     (
         "podium",
         &[
+            "podium-backup",
             "podium-image",
             "podium-init",
             "podium-peer",
@@ -130,6 +159,7 @@ const MAY_USE_TOKIO: &[&str] = &[
     "podium-agent",
     "podium-announce",
     "podium-api",
+    "podium-backup",
     "podium-cel",
     "podium-dataplane",
     "podium-dns",
@@ -141,6 +171,7 @@ const MAY_USE_TOKIO: &[&str] = &[
     "podium-scale",
     "podium-shipper",
     "podium-store",
+    "podium-uplink",
 ];
 
 /// Past this, a file has two things in it.

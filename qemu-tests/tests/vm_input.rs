@@ -415,7 +415,7 @@ fn a_wrong_machine_config_is_named_on_the_console() -> anyhow::Result<()> {
     for (config, reason) in [
         (
             &unknown,
-            "clustre (line 3): unknown key; known here: apiVersion, kind, cluster, machine, registries, timings",
+            "clustre (line 3): unknown key; known here: apiVersion, kind, cluster, machine, registries, imageSignatures, netboot, timings",
         ),
         (&short, "cluster.token (line 5): must hold at least 128 bits, found 88"),
     ] {

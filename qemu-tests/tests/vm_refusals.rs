@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_init::config::LEVEL;
-use podium_init::os_image::{HEAD_BYTES, signed_line};
+use podium_init::os_image::{HEAD_BYTES, STORE_LEVEL, signed_line};
 use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::boot::Firmware;
 use podium_qemu_tests::disk::partition;
@@ -139,7 +139,11 @@ fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str,
             "it does not read the config",
             says(&format!("\nconfig={LEVEL}"), "\nconfig=0")?,
         ),
-        ("store", "it does not read the store", says("\nstore=2", "\nstore=1")?),
+        (
+            "store",
+            "it does not read the store",
+            says(&format!("\nstore={STORE_LEVEL}"), "\nstore=1")?,
+        ),
         ("drivers", "it has no driver for the disk", says("virtio_blk", "virtio_xyz")?),
         (
             "digest",

@@ -98,6 +98,7 @@ fn explained(machine: &str, dropped: &Value, names: &BTreeMap<String, String>) -
         "source" => "a pod sent it from an address that is not its own",
         "stranger" => "it came from outside the cluster, and by no published port",
         "tunnel" => "it went to the tunnel's port, and came from no node",
+        "copies" => "the port of replicated volumes is for nodes alone",
         "metadata" => "the namespace is not labelled podium.dev/cloud-metadata=allow",
         other => other,
     };

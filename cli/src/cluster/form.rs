@@ -32,8 +32,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let config = config::decode(&text).with_context(|| path.to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let token = config.cluster.token.as_bytes();
+    let voters = config.cluster.voter_token.as_ref().map(config::Token::as_bytes);
     let told = progress::during("speaking to the machines", || {
-        runtime.block_on(operator::form(token, &options.machines, Pace::default()))
+        runtime.block_on(operator::form(token, voters, &options.machines, Pace::default()))
     })?;
     let addresses: Vec<String> = options.machines.iter().map(|it| it.ip().to_string()).collect();
     let words = format!(

@@ -52,7 +52,7 @@ pub(crate) enum Command {
     Inspect(waiting::Address),
     /// Give a machine that waits its first config.
     Setup(waiting::Setup),
-    /// Let in a machine that the cluster has booted: it installs itself, and joins.
+    /// Let in a machine that waits: one that the cluster has booted, or whose token asks for approval.
     Approve(Approve),
     /// Print a member's config, with its secrets.
     Config(Machine),
@@ -142,7 +142,7 @@ fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Re
     api.send("PUT", &machine.path(), &object)?;
     let hardware = text(&object, "/spec/newcomer/hardware");
     let words = format!(
-        "{name} ({found}) is approved: {hardware}\nIt installs itself and joins; `kubectl describe machine {name}` says why, if it does not."
+        "{name} ({found}) is approved: {hardware}\nIt installs itself if it has to, and joins; `kubectl describe machine {name}` or its console says why, if it does not."
     );
     output::tell(&json!({"machine": name, "fingerprint": found, "hardware": hardware}), words)
 }
@@ -166,7 +166,7 @@ pub(crate) fn reset(dir: &Path, Reset { machine, what }: &Reset) -> anyhow::Resu
         format!("{name} reboots, and gets its images anew")
     } else {
         format!(
-            "{name} wipes its disk and reboots; `kubectl delete node/{name} machine/{name}` frees its name"
+            "{name} wipes its disk and reboots; `kubectl delete node/{name} machine/{name}` frees its name, and revokes its tokens: `podium token` lets it in again"
         )
     };
     output::tell(&json!({"machine": name, "forgets": word}), words)

@@ -49,7 +49,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 {voters}
   is the config of the first {expect} machines, and of later ones that may vote: docs/metal.md says how they get it.
 {workers}
-  is that of machines which join as workers, and stay so.
+  is that of machines which join as workers, and stay so. Both let machines in for 30 days; later ones need `podium token`.
 {key}
   is the administrator's key. Nobody else has it, and it cannot be got back.
 

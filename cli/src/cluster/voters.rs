@@ -39,7 +39,10 @@ impl Word {
                 "Reserve",
                 "gives its vote to another machine, and votes only where nobody else can",
             ),
-            Self::Expel => ("Expelled", "is spoken to no more, and stays out"),
+            Self::Expel => (
+                "Expelled",
+                "is spoken to no more, and stays out; the tokens on its disk are revoked",
+            ),
         }
     }
 }

@@ -43,8 +43,9 @@ const SHORT: [(&str, &str); 12] = [
     ("sts", "statefulset"),
     ("svc", "service"),
 ];
-const OF_THE_CLUSTER: [&str; 7] = [
+const OF_THE_CLUSTER: [&str; 8] = [
     "apiservice",
+    "backupplan",
     "cluster",
     "clusterupgrade",
     "machine",
@@ -56,7 +57,7 @@ const OF_THE_CLUSTER: [&str; 7] = [
 /// About what.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// `KIND/NAME`, `KIND NAME`, a name alone, `upgrade` or `voters`; all that is wrong if left out.
+    /// `KIND/NAME`, `KIND NAME`, a name alone, `upgrade`, `voters`, `controllers` or `pod-network`; all that is wrong if left out.
     #[arg(value_name = "OBJECT", num_args = 0..=2)]
     about: Vec<String>,
     /// Of the object; the context's if left out. Without an object: only this one.
@@ -98,7 +99,7 @@ fn meant(words: &[String]) -> anyhow::Result<Vec<Named>> {
     Ok(match words[..] {
         [] => Vec::new(),
         ["upgrade"] => vec![named("clusterupgrade", "cluster")],
-        ["voters"] => vec![named("cluster", "voters")],
+        [part @ ("voters" | "controllers" | "pod-network")] => vec![named("cluster", part)],
         [name] if !name.is_empty() => GUESSES.iter().map(|kind| named(kind, name)).collect(),
         [kind, name] if !kind.is_empty() && !name.is_empty() => {
             // `Deployments.apps`; the name of a kind may itself end as a plural does.

@@ -41,7 +41,7 @@ pub(crate) struct Api {
 
 impl Api {
     /// Signs in, and asks nothing yet.
-    pub(super) fn new(context: Context) -> anyhow::Result<Self> {
+    pub(crate) fn new(context: Context) -> anyhow::Result<Self> {
         let servers =
             servers::resolve(&context.servers()).with_context(|| silent(&context.name))?;
         let login = Mutex::new(Login::of(&context)?);

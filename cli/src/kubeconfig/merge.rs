@@ -15,11 +15,12 @@ use anyhow::{Context as _, ensure};
 use podium_qemu_tests::layout::Layout;
 use serde_json::{Value, json};
 
-use super::{Context, PREFIX, home_file, named_files, parse};
+use super::{Context, PREFIX, entry, home_file, named_files, parse, pem};
 use crate::progress;
 
 const LISTS: [&str; 2] = ["clusters", "users"];
-const AUTHORITY: &str = "certificate-authority-data";
+/// The field of a cluster that says whom it trusts.
+pub(crate) const AUTHORITY: &str = "certificate-authority-data";
 /// The extension by which a cluster is known to be a rig. Its address does not tell: a tunnel ends on 127.0.0.1 too.
 const RIG: &str = "podium.dev/rig";
 /// Whoever holds the lock writes one small file.
@@ -92,6 +93,80 @@ pub(crate) fn forget(rig: &Layout) -> anyhow::Result<Vec<PathBuf>> {
     })
 }
 
+/// Wherever the files have the cluster of `old` it gets the authority of `new`, and whoever has the key of `old` there gets the
+/// certificate and key of `new`. Gives the files that have changed.
+pub(crate) fn follow(
+    files: &[PathBuf],
+    old: &Context,
+    new: &Context,
+) -> anyhow::Result<Vec<PathBuf>> {
+    let read = |file: &PathBuf| {
+        let config = parse(&fs::read_to_string(file).ok()?).ok()?;
+        Some((std::path::absolute(file).ok()?, config))
+    };
+    let all: Vec<(PathBuf, Value)> = files.iter().filter_map(read).collect();
+    let found = |kind: &str, is_it: &dyn Fn(&str, &Value) -> bool| {
+        let of = |(file, config): &(PathBuf, Value)| {
+            let listed = config[format!("{kind}s")].as_array().into_iter().flatten();
+            let entries = listed.filter_map(|it| it["name"].as_str()).filter_map(|name| {
+                Some((file.clone(), name.to_owned(), entry(file, config, kind, name)?))
+            });
+            entries.filter(|(_, name, it)| is_it(name, it)).collect::<Vec<_>>()
+        };
+        all.iter().flat_map(of).collect::<Vec<_>>()
+    };
+    // A context, its cluster and its user may each be in a file of their own.
+    let clusters = found("cluster", &|_, it| is_same(it, &old.cluster));
+    let contexts =
+        found("context", &|_, it| clusters.iter().any(|(_, name, _)| it["cluster"] == *name));
+    let key = |user: &Value| pem(user, "client-key").ok().flatten();
+    let users = found("user", &|name, it| {
+        let is_used = contexts.iter().any(|(.., context)| context["user"] == name);
+        is_used && new.user != old.user && key(it).is_some() && key(it) == key(&old.user)
+    });
+    let authority = json!({AUTHORITY: new.cluster[AUTHORITY]});
+    let clusters = clusters.into_iter().filter(|(.., it)| roots(it) != roots(&new.cluster));
+    let clusters = clusters.map(|(file, name, _)| (file, "cluster", name, &authority));
+    let users = users.into_iter().map(|(file, name, _)| (file, "user", name, &new.user));
+    let mut changed = Vec::new();
+    for (file, kind, name, fields) in clusters.chain(users) {
+        let set = |config: &mut Value| {
+            set_data(config, kind, &name, fields);
+            Ok(())
+        };
+        if edit(&file, set)? && !changed.contains(&file) {
+            changed.push(file);
+        }
+    }
+    Ok(changed)
+}
+
+/// Sets fields `…-data` of an entry, in the place of those that name files.
+fn set_data(config: &mut Value, kind: &str, name: &str, fields: &Value) {
+    let mut all = config[format!("{kind}s")].as_array_mut().into_iter().flatten();
+    let Some(entry) = all.find(|it| it["name"] == name).and_then(|it| it[kind].as_object_mut())
+    else {
+        return;
+    };
+    for (field, value) in fields.as_object().into_iter().flatten() {
+        entry.remove(field.trim_end_matches("-data"));
+        entry.insert(field.clone(), value.clone());
+    }
+}
+
+/// Whether two clusters are one: they have a root in common, also while their authority is replaced.
+fn is_same(one: &Value, other: &Value) -> bool {
+    let others = roots(other);
+    roots(one).iter().any(|root| others.contains(root))
+}
+
+fn roots(cluster: &Value) -> Vec<String> {
+    let text = pem(cluster, "certificate-authority").ok().flatten().unwrap_or_default();
+    let each =
+        text.split("-----END CERTIFICATE-----").map(|it| it.replace(char::is_whitespace, ""));
+    each.filter(|it| !it.is_empty()).collect()
+}
+
 /// The rig's own kubeconfig.
 pub(crate) fn context_of(rig: &Layout) -> anyhow::Result<Context> {
     Ok(Context { name: rig.name().to_owned(), ..super::read(&[rig.kubeconfig()], None)? })
@@ -107,7 +182,7 @@ fn where_merged(
         let context = context_of(rig)?;
         let if_ours = |config: &mut Value| {
             let there = cluster(config, &name(rig.name()));
-            let is_ours = there.is_some_and(|it| it[AUTHORITY] == context.cluster[AUTHORITY]);
+            let is_ours = there.is_some_and(|it| is_same(it, &context.cluster));
             if is_ours { change(config, &context) } else { Ok(()) }
         };
         if edit(&file, if_ours)? {
@@ -121,7 +196,8 @@ fn notes(rig: &Layout) -> PathBuf {
     rig.cluster().join("merged")
 }
 
-fn noted(rig: &Layout) -> Vec<PathBuf> {
+/// The files that a rig was merged into.
+pub(crate) fn noted(rig: &Layout) -> Vec<PathBuf> {
     fs::read_to_string(notes(rig)).unwrap_or_default().lines().map(PathBuf::from).collect()
 }
 
@@ -145,7 +221,7 @@ fn as_rig(context: &Context) -> Context {
 /// Gives the context's name. Another cluster of the name is replaced only if it is a rig: the file may have the last copy of its key.
 fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
     let name = name(&context.name);
-    let may_go = |there: &Value| is_rig(there) || there[AUTHORITY] == context.cluster[AUTHORITY];
+    let may_go = |there: &Value| is_rig(there) || is_same(there, &context.cluster);
     ensure!(
         cluster(config, &name).is_none_or(may_go),
         "{name} is another cluster there: choose another --name, or take it out by `podium kubeconfig --remove --name {}`",

@@ -260,7 +260,7 @@ fn offset(text: &str) -> anyhow::Result<i64> {
 }
 
 /// `100ms`, `1.5s`, `1d`.
-fn duration(text: &str) -> anyhow::Result<Duration> {
+pub(crate) fn duration(text: &str) -> anyhow::Result<Duration> {
     let split = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
     let (number, unit) = text.split_at(split.unwrap_or(text.len()));
     let seconds = match unit {

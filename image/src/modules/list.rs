@@ -142,6 +142,11 @@ pub const WANTED: &[Wanted] = &[
     wanted("sctp", When::Asked, "requested by sockets of pods that speak SCTP"),
     // Volumes: of our own drivers, and of drivers in pods.
     wanted("loop", When::Asked, "volumes of the class local"),
+    wanted("raid1", When::Asked, "volumes of the class replicated: the mirror"),
+    wanted("dm-multipath", When::Asked, "their gates"),
+    wanted("dm-round-robin", When::Asked, "requested by those"),
+    wanted("nvme-tcp", When::Asked, "the way to their copies on other machines"),
+    wanted("nvmet-tcp", When::Asked, "its other end"),
     wanted("nfsv4", When::Asked, "requested by mount: NFS 4.0 to 4.2"),
     wanted("nfsv3", When::Asked, "requested by mount: NFS 3"),
     wanted("iscsi_tcp", When::Asked, "disks over iSCSI"),

@@ -48,7 +48,7 @@ const GROUPS: &[(&str, When, &str)] = &[
     ("crc32c-intel kvm-intel kvm-amd", When::Hardware, "what the processor can do"),
     ("bonding 8021q", When::Hardware, "no device: loaded for machine.network.links"),
     (
-        "br_netfilter drivetemp ipmi_devintf iscsi_tcp loop nvme-tcp tcp_bbr tun vfio-pci vfio_iommu_type1 vhost_net",
+        "br_netfilter drivetemp ipmi_devintf iscsi_tcp loop tcp_bbr tun vfio-pci vfio_iommu_type1 vhost_net",
         When::Hardware,
         "no device: loaded for machine.modules",
     ),

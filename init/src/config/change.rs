@@ -20,7 +20,6 @@ pub fn between(
     }
     let fixed = differing! {
         "cluster.name": cluster.name,
-        "cluster.token": cluster.token,
         "cluster.podCIDR": cluster.pod_cidr,
         "cluster.serviceCIDR": cluster.service_cidr,
         "cluster.overlay": cluster.overlay,
@@ -39,7 +38,9 @@ pub fn between(
         return Err(problems);
     }
     let changes = differing! {
+        "cluster.token": cluster.token,
         "cluster.voterToken": cluster.voter_token,
+        "cluster.joinToken": cluster.join_token,
         "cluster.adminKey": cluster.admin_key,
         "cluster.expect": cluster.expect,
         "cluster.peers": cluster.peers,
@@ -64,6 +65,7 @@ pub fn between(
         "machine.labels": machine.labels,
         "machine.taints": machine.taints,
         "registries": registries,
+        "imageSignatures": image_signatures,
         "netboot": netboot,
         "timings": timings,
     };

@@ -13,6 +13,7 @@ use super::{
     PEER_PORT, PodSecurity, Problem, Registry, TOKEN_MIN_BYTES, Timings, Token, UPGRADE_KEY_BYTES,
 };
 
+mod images;
 mod machine;
 mod network;
 
@@ -46,6 +47,10 @@ fn is_issuer(text: &str) -> bool {
     !rest.is_empty() && !rest.starts_with('/') && rest.chars().all(is_plain)
 }
 
+fn is_p256(der: &[u8]) -> bool {
+    der.len() == P256_HEADER.len() + P256_POINT_BYTES && der.starts_with(&P256_HEADER)
+}
+
 /// Collects problems while the values are read; a value that is wrong is replaced by something harmless.
 struct Checker<'a> {
     outline: &'a Outline,
@@ -60,6 +65,7 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
     let cluster = checker.cluster(document.cluster);
     let machine = checker.machine("machine", document.machine.unwrap_or_default());
     let registries = checker.registries(document.registries);
+    let image_signatures = checker.image_signatures(document.image_signatures);
     let netboot = document.netboot.map(|netboot| checker.newcomers(netboot.machine));
     let factor = document.timings.and_then(|timings| timings.factor).unwrap_or(1);
     checker.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
@@ -68,6 +74,7 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
             cluster,
             machine,
             registries,
+            image_signatures,
             timings: Timings { factor },
             netboot,
             level,
@@ -80,6 +87,9 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
 /// The lowest level whose programs read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
+    if cluster.join_token.is_some() || !document.image_signatures.is_empty() {
+        return 5;
+    }
     let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
     let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
     if disks.any(|disk| disk.volumes.is_some()) {
@@ -158,14 +168,7 @@ impl Checker<'_> {
 
     fn cluster(&mut self, cluster: document::Cluster) -> Cluster {
         self.label("cluster.name", &cluster.name);
-        let token = self.token("cluster.token", &cluster.token);
-        let voter_token = cluster.voter_token.map(|it| self.token("cluster.voterToken", &it));
-        if voter_token.as_ref() == Some(&token) {
-            self.problem(
-                "cluster.voterToken",
-                "must differ from cluster.token, which workers have",
-            );
-        }
+        let (token, voter_token, join_token) = self.tokens(&cluster);
         let admin_key = self.admin_key(&cluster.admin_key);
         let expect = cluster.expect.unwrap_or(1);
         self.within("cluster.expect", expect, 0, EXPECT_MAX);
@@ -207,6 +210,7 @@ impl Checker<'_> {
             name,
             token,
             voter_token,
+            join_token,
             admin_key,
             expect,
             peers,
@@ -275,6 +279,24 @@ impl Checker<'_> {
         addresses
     }
 
+    /// The cluster's token, that of its voters, and the one to join by.
+    fn tokens(&mut self, cluster: &document::Cluster) -> (Token, Option<Token>, Option<Token>) {
+        let token = self.token("cluster.token", &cluster.token);
+        let voters = cluster.voter_token.as_ref().map(|it| self.token("cluster.voterToken", it));
+        if voters.as_ref() == Some(&token) {
+            self.problem(
+                "cluster.voterToken",
+                "must differ from cluster.token, which workers have",
+            );
+        }
+        let joins = cluster.join_token.as_ref().map(|it| self.token("cluster.joinToken", it));
+        if joins.is_some() && cluster.expect != Some(0) {
+            let reason = "needs `expect: 0`: the machine would form a cluster of its own";
+            self.problem("cluster.joinToken", reason);
+        }
+        (token, voters, joins)
+    }
+
     /// The reason never repeats the token: it goes to a console that others may read.
     fn token(&mut self, field: &str, text: &str) -> Token {
         let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('='));
@@ -295,10 +317,7 @@ impl Checker<'_> {
     fn admin_key(&mut self, text: &str) -> Vec<u8> {
         match STANDARD.decode(text) {
             Err(_) => self.problem("cluster.adminKey", "is not base64"),
-            Ok(der)
-                if der.len() != P256_HEADER.len() + P256_POINT_BYTES
-                    || !der.starts_with(&P256_HEADER) =>
-            {
+            Ok(der) if !is_p256(&der) => {
                 self.problem(
                     "cluster.adminKey",
                     "is not the SubjectPublicKeyInfo of an ECDSA P-256 key",

@@ -32,6 +32,9 @@ pub struct Document {
     /// Where container images come from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub registries: Vec<Registry>,
+    /// Who has to have signed which images.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_signatures: Vec<ImageSignatures>,
     /// Answer PXE and HTTP boot on the machine's network, with the image that it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netboot: Option<Netboot>,
@@ -52,6 +55,9 @@ pub struct Cluster {
     /// The same, for machines that may vote. If the voters have it, a machine without it joins as a worker and stays one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_token: Option<String>,
+    /// What `podium token create` has printed: it lets the machine in. Needs `expect: 0`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub join_token: Option<String>,
     /// base64 of a SubjectPublicKeyInfo.
     pub admin_key: String,
     /// Machines that form the cluster; 1 if left out, 0 for a machine that only joins.
@@ -125,6 +131,21 @@ pub struct Registry {
     pub mirrors: Vec<Mirror>,
 }
 
+/// One of `imageSignatures:`
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct ImageSignatures {
+    /// `*`, a registry, or a path in one, as `docker.io/library`. The longest that fits an image counts.
+    pub images: String,
+    /// Public keys in PEM, as cosign makes them; one of them has to have signed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+    /// Instead of keys: these images need no signature.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsigned: Option<bool>,
+}
+
 /// One of `registries[].mirrors:`
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -179,8 +200,13 @@ impl Document {
 pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
     let own = parse(yaml, &Outline::of(yaml)).ok()?;
     let machine = Machine { hostname: Some(name.to_owned()), ..own.netboot?.machine };
-    let mut cluster =
-        Cluster { voter_token: None, expect: Some(0), manifests: None, ..own.cluster };
+    let mut cluster = Cluster {
+        voter_token: None,
+        join_token: None,
+        expect: Some(0),
+        manifests: None,
+        ..own.cluster
+    };
     if cluster.peers.is_empty() {
         cluster.peers.push(peer.to_string());
     }

@@ -97,7 +97,7 @@ fn an_unknown_key_at_the_top_is_named() {
     assert_eq!(
         replaced("timings:\n", "timing:\n"),
         [
-            "timing (line 21): unknown key; known here: apiVersion, kind, cluster, machine, registries, netboot, timings"
+            "timing (line 21): unknown key; known here: apiVersion, kind, cluster, machine, registries, imageSignatures, netboot, timings"
         ]
     );
 }
@@ -337,6 +337,7 @@ fn a_written_document_reads_back() {
         api_version: API_VERSION.to_owned(),
         kind: KIND.to_owned(),
         netboot: None,
+        image_signatures: Vec::new(),
         cluster: document::Cluster {
             name: "demo".to_owned(),
             token: "AAECAwQFBgcICQoLDA0ODw".to_owned(),

@@ -8,11 +8,12 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use podium_init::config::Encryption;
+use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::{os_image, sealing};
 use serde::{Deserialize, Serialize};
 
 use super::gpt::SECTOR;
-use super::{ioctl, scan};
+use super::scan;
 use crate::devices::tpm::{Sealed, Tpm, TpmError};
 use crate::modules::{ModuleList, ModuleLoader};
 
@@ -20,7 +21,6 @@ const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
 const HEAD_BYTES: usize = 512;
 /// Where the file system begins.
 const OFFSET_SECTORS: u64 = 2048;
-const CONTROL: &str = "/dev/mapper/control";
 
 /// Why STATE is not encrypted, or not opened.
 #[derive(Debug, thiserror::Error)]
@@ -129,12 +129,13 @@ pub(crate) fn open(
     let table =
         format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display());
     let sectors = (scan::bytes_of(device) / SECTOR).saturating_sub(OFFSET_SECTORS) / 8 * 8;
-    let minor = ioctl::map(&control(modules)?, "state", ("crypt", sectors, &table));
-    Ok(format!("/dev/dm-{}", minor.map_err(VaultError::Map)?).into())
+    let target = Target { kind: "crypt".to_owned(), sectors, text: table };
+    let mapped = control(modules)?.create("state", &target).map_err(VaultError::Map)?;
+    Ok(format!("/dev/dm-{}", rustix::fs::minor(mapped)).into())
 }
 
-fn control(modules: &mut ModuleLoader) -> Result<File, VaultError> {
+fn control(modules: &mut ModuleLoader) -> Result<DeviceMapper, VaultError> {
     // Without what is needed of it, there is no such device, or no such target.
     modules.load_list(ModuleList::Encryption);
-    File::options().read(true).write(true).open(CONTROL).map_err(|_| VaultError::NoDriver)
+    DeviceMapper::open().map_err(|_| VaultError::NoDriver)
 }

@@ -2,7 +2,7 @@
 //!
 //! One server is asked each minute, and each time another: a virtual machine that stood still wakes with all its clocks
 //! behind, and nothing in it can tell. Only when that server says that the clock is off are the others asked too, and
-//! [`selection`] judges.
+//! [`selection`] judges. A clock that has jumped is watched closely for a while.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -21,6 +21,11 @@ const INTERVAL: Duration = Duration::from_secs(64);
 /// After a failure, and after a step, which should have made the clock right: soon at first, since the network may just be
 /// coming up, then less and less often.
 const RETRY_MIN: Duration = Duration::from_secs(2);
+/// A clock that was moved by more has jumped: its machine stood still, or its servers were wrong. Either may go on, and dates of
+/// certificates hang on it, so the next rounds come as a burst.
+const JUMP: Duration = Duration::from_secs(60);
+/// The first wait of that burst. Each is twice the one before, so a clock that stays right costs its servers eight questions more.
+const BURST: Duration = Duration::from_millis(250);
 /// An answer that took longer tells little about the time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -29,6 +34,7 @@ pub(super) fn follow(servers: &Receiver<Vec<String>>) {
     let mut current: Vec<String> = Vec::new();
     let (mut retry, mut wait) = (RETRY_MIN, INTERVAL);
     let mut last: Option<Outcome> = None;
+    let mut burst = Burst { booted_at: booted_at(), wait: INTERVAL };
     for turn in 0.. {
         match servers.recv_timeout(wait) {
             Ok(new) if new == current => {}
@@ -53,8 +59,31 @@ pub(super) fn follow(servers: &Receiver<Vec<String>>) {
             wait = retry;
             retry = (retry * 2).min(INTERVAL);
         }
+        wait = wait.min(burst.wait(booted_at()));
         last = Some(outcome);
     }
+}
+
+/// What follows a jump of the clock.
+struct Burst {
+    /// At the last round.
+    booted_at: Duration,
+    wait: Duration,
+}
+
+impl Burst {
+    /// How long until the next round, at most. Only a clock that has really moved begins a burst, whatever servers say.
+    fn wait(&mut self, booted_at: Duration) -> Duration {
+        let has_jumped =
+            std::mem::replace(&mut self.booted_at, booted_at).abs_diff(booted_at) > JUMP;
+        self.wait = if has_jumped { BURST } else { (self.wait * 2).min(INTERVAL) };
+        self.wait
+    }
+}
+
+/// When the machine has booted, by its clock: that changes when the clock is set, and only then.
+fn booted_at() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(monotonic())
 }
 
 /// What a round of questions came to.
@@ -240,6 +269,15 @@ mod tests {
         let disputed = Outcome::Disputed(vec![answer(0, DAY), answer(1, 0)]);
         assert!(matches!(disputed.report(Some(&right), AT), Some(Report::Warning(_))));
         assert_eq!(disputed.report(Some(&disputed), AT), None);
+    }
+
+    #[test]
+    fn a_jump_of_the_clock_begins_a_burst_that_ends() {
+        let mut burst = Burst { booted_at: Duration::ZERO, wait: INTERVAL };
+        assert_eq!(burst.wait(JUMP), INTERVAL);
+        for booted_at in [JUMP * 9, JUMP] {
+            assert_eq!((0..100).take_while(|_| burst.wait(booted_at) < INTERVAL).count(), 8);
+        }
     }
 
     #[test]

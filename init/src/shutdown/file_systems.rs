@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use podium_init::mirrors::ARRAY;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
 use crate::console::warn;
@@ -36,6 +37,7 @@ pub(super) fn close() {
             }
         });
     }
+    within_limit(super::mirrors::take_down);
     for Mount { target, .. } in local {
         if unmount(&target, UnmountFlags::empty()).is_ok() {
             continue;
@@ -57,7 +59,8 @@ fn mounts(table: &str) -> impl Iterator<Item = Mount> {
     table.lines().rev().filter_map(|line| {
         let (place, kind) = line.split_once(" - ")?;
         let target = place.split(' ').nth(4).filter(|it| it.starts_with(MOUNT_POINT))?;
-        let remote = REMOTE.iter().any(|it| kind.starts_with(it)) || kind.contains(" /dev/rbd");
+        let is_on = |device: &str| kind.contains(&format!(" /dev/{device}"));
+        let remote = REMOTE.iter().any(|it| kind.starts_with(it)) || is_on("rbd") || is_on(ARRAY);
         Some(Mount { target: target.replace("\\040", " "), remote })
     })
 }

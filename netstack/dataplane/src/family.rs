@@ -73,7 +73,7 @@ pub(crate) fn alone(address: IpAddr) -> Cidr {
 pub struct FamilyConfig {
     /// The node's part of the pod addresses; its first address is the node's own.
     pub node_pods: Cidr,
-    /// All pod addresses of the cluster.
+    /// All pod addresses of the cluster. They may become more: [`crate::Dataplane::apply_network`].
     pub cluster_pods: Cidr,
     /// The cluster's own range of service addresses. Others may come: [`crate::Dataplane::apply_ranges`].
     pub services: Cidr,

@@ -124,7 +124,7 @@ impl Dataplane {
     ///
     /// # Errors
     /// It is open with other pod addresses; or the kernel refuses, and the next call does the rest.
-    pub fn add_family(&mut self, config: FamilyConfig) -> Result<(), DataplaneError> {
+    pub fn add_family(&mut self, mut config: FamilyConfig) -> Result<(), DataplaneError> {
         if let Some(stray) = config.stray() {
             return Err(DataplaneError::Family(stray));
         }
@@ -136,6 +136,7 @@ impl Dataplane {
             Some(_) => {}
             None => {
                 pods::ensure_node_link(&mut self.netlink, &config)?;
+                config.cluster_pods = pods::routed_network(&mut self.netlink, &config)?;
                 let ranges = pods::routed_services(&mut self.netlink, &config)?;
                 self.tables.insert(family, Table::open(&self.socket, config, ranges)?);
                 self.flows_due.insert(family);
@@ -217,9 +218,25 @@ impl Dataplane {
             let desired: BTreeSet<Cidr> =
                 all.iter().map(|range| range.network()).filter(is_more).collect();
             if table.ranges != desired {
-                pods::route_services(&mut self.netlink, &table.config, (&table.ranges, &desired))?;
+                pods::route_ranges(&mut self.netlink, &table.config, (&table.ranges, &desired))?;
                 table.set_ranges(&self.socket, desired)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Says which addresses pods have now, where that is not what the family was opened with. A node that starts anew finds it so.
+    ///
+    /// # Errors
+    /// It does not hold the node's part of a family that is open; or the kernel refuses, and the next call does all of it again.
+    pub fn apply_network(&mut self, cluster_pods: Cidr) -> Result<(), DataplaneError> {
+        let table = self.tables.get_mut(&Family::of(cluster_pods.address));
+        let table = table.filter(|it| cluster_pods.contains(it.config.node_pods.address));
+        let table = table.ok_or(DataplaneError::Family(cluster_pods))?;
+        if table.config.cluster_pods != cluster_pods {
+            let config = FamilyConfig { cluster_pods, ..table.config };
+            pods::route_network(&mut self.netlink, &config)?;
+            table.set_config(&self.socket, config)?;
         }
         Ok(())
     }

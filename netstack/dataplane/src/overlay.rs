@@ -196,6 +196,11 @@ impl Overlay {
         self.ipv6 = Some(cluster_pods);
     }
 
+    /// Says which addresses of IPv4 pods have from the next [`Overlay::apply`] on.
+    pub fn set_network(&mut self, cluster_pods: Cidr) {
+        self.config.cluster_pods = cluster_pods;
+    }
+
     /// Says what the next [`Overlay::apply`] has to allow for.
     pub fn set_underlay(&mut self, underlay: Underlay) {
         self.underlay = underlay;

@@ -58,24 +58,54 @@ pub(crate) fn ensure_node_link(
     Ok(())
 }
 
+/// The pod networks that are routed: those that hold the node's own part.
+fn routed_networks(
+    netlink: &mut Netlink,
+    config: &FamilyConfig,
+) -> Result<Vec<Cidr>, DataplaneError> {
+    let link = find(netlink, NODE_LINK)?.index;
+    let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
+    let ranges = routes.map(|route| route.destination);
+    Ok(ranges.filter(|range| range.contains(config.node_pods.address)).collect())
+}
+
+/// The pod network as an earlier node knew it, if that is larger than the config's.
+pub(crate) fn routed_network(
+    netlink: &mut Netlink,
+    config: &FamilyConfig,
+) -> Result<Cidr, DataplaneError> {
+    let all = routed_networks(netlink, config)?.into_iter();
+    Ok(all.min_by_key(|range| range.prefix_length).unwrap_or(config.cluster_pods))
+}
+
+/// Routes the node's own packets to the config's pod network, and to no other.
+pub(crate) fn route_network(
+    netlink: &mut Netlink,
+    config: &FamilyConfig,
+) -> Result<(), DataplaneError> {
+    let before = routed_networks(netlink, config)?.into_iter().collect();
+    route_ranges(netlink, config, (&before, &BTreeSet::from([config.cluster_pods.network()])))
+}
+
 /// The further ranges of services that an earlier node has routed.
 pub(crate) fn routed_services(
     netlink: &mut Netlink,
     config: &FamilyConfig,
 ) -> Result<BTreeSet<Cidr>, DataplaneError> {
     let link = find(netlink, NODE_LINK)?.index;
-    let known = [config.services, config.cluster_pods, LINK_LOCAL].map(Cidr::network);
+    let known = [config.services, LINK_LOCAL].map(Cidr::network);
     let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
     let is_more = |range: &Cidr| {
         Family::of(range.address) == config.family()
             && *range != alone(range.address)
+            && !range.contains(config.node_pods.address)
             && !known.contains(range)
     };
     Ok(routes.map(|route| route.destination).filter(is_more).collect())
 }
 
-/// Routes the node's own packets to further ranges of services as those to the config's, and no more those to ranges that have gone.
-pub(crate) fn route_services(
+/// Routes the node's own packets to ranges of the cluster, and no more those to ranges that have gone.
+pub(crate) fn route_ranges(
     netlink: &mut Netlink,
     config: &FamilyConfig,
     (before, after): (&BTreeSet<Cidr>, &BTreeSet<Cidr>),

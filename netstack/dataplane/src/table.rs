@@ -83,6 +83,19 @@ impl Table {
         Ok(())
     }
 
+    /// The same for another network of pods.
+    pub(crate) fn set_config(
+        &mut self,
+        socket: &NftSocket,
+        config: FamilyConfig,
+    ) -> Result<(), DataplaneError> {
+        base::write(&config, &self.ranges)
+            .commit(socket)
+            .map_err(failed("change the network of pods"))?;
+        self.config = config;
+        Ok(())
+    }
+
     /// Makes the kernel serve the rows of this family, in one transaction. Where it is known to have had them as they were, only those
     /// that changed are looked at.
     pub(crate) fn serve(

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use podium_pod::{Instance, NodePods};
+use podium_pod::{Instance, NodePods, Refusal};
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
@@ -18,6 +18,8 @@ use tokio::sync::mpsc;
 
 use crate::adopt::{self, Found};
 use crate::certificates;
+use crate::cgroup;
+use crate::claims::driver::DriverError;
 use crate::config::AgentConfig;
 use crate::evictions;
 use crate::host::{AgentEnv, Host};
@@ -161,6 +163,21 @@ impl Agent {
             tracing::warn!(%pod, "the pod did not stop in time");
         }
         restless.len()
+    }
+
+    /// Ends all pods that have a volume, for good, and takes it from them. When this succeeds, each of their processes has been sent
+    /// SIGKILL, and none is started on the volume as it is open now. Blocks, but neither for the API nor for the volume; the
+    /// caller is in the runtime's context.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
+        self.host.claims.fence((driver, handle), |uid| {
+            let message = format!("The pod was killed to fence its volume {handle}: {why}.");
+            self.pods.evict(uid, Refusal { reason: "VolumeFenced".to_owned(), message });
+            let killed = cgroup::kill(&self.host.config.pod_cgroup_path(uid));
+            killed.map_err(|error| DriverError(describe(&error)))
+        })
     }
 
     /// What the node's status says of the machine.

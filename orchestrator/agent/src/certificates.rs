@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A signer takes as long as it likes, so no volume waits for one: it gets what there is, and is told when that changes. Each certificate
-//! has a key of its own, which leaves this program only into the pod's volume. Times are measured by this program's own clock. A pod keeps
+//! has a key of its own, which leaves this program only into the pod's volume. Times count from the request ([`Deadline`]). A pod keeps
 //! what it has until there is another, also what an earlier run of this program has got; a new run asks anew.
 
 use std::collections::BTreeMap;
@@ -17,8 +17,9 @@ use std::time::Duration;
 use podium_pod::{Answer, Occurrence, PodEvent};
 use podium_types::Severity;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
+use crate::deadline::Deadline;
 use crate::interface::{
     CertificateSource, CertificateWish, EventSink, FiledRequest, PodRef, SignerAnswer,
 };
@@ -130,7 +131,7 @@ impl Renewal {
                 Ok((credential, due)) => {
                     self.publish(Ok(credential));
                     pause = TRIES.0;
-                    sleep_until(due).await;
+                    due.wait().await;
                 }
                 Err(Setback::Refused { verdict, message }) => {
                     self.complain(verdict, message);
@@ -146,18 +147,18 @@ impl Renewal {
     }
 
     /// A new credential, and when the next is due.
-    async fn obtain(&self) -> Result<(Credential, Instant), Setback> {
+    async fn obtain(&self) -> Result<(Credential, Deadline), Setback> {
         let filed = self.source.request(&self.pod, &self.wish).await;
         let FiledRequest { name, key } =
             filed.map_err(|error| Setback::Unanswered(format!("no request is made: {error}")))?;
-        let (filed_at, mut pause) = (Instant::now(), LOOKS.0);
+        let (filed_at, mut pause) = (Deadline::now(), LOOKS.0);
         loop {
             sleep(pause).await;
             pause = LOOKS.1.min(pause * 2);
             match self.source.answer(&self.pod, &name).await {
                 Ok(SignerAnswer::Pending) => {}
                 Ok(SignerAnswer::Issued { chain, refresh_after }) => {
-                    return Ok((Credential { key, chain }, filed_at + refresh_after));
+                    return Ok((Credential { key, chain }, filed_at.after(refresh_after)));
                 }
                 Ok(SignerAnswer::Refused { verdict, message }) => {
                     return Err(Setback::Refused { verdict, message });

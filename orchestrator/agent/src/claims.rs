@@ -23,6 +23,7 @@ pub(crate) mod bind;
 mod cluster;
 mod csi;
 pub(crate) mod driver;
+mod fence;
 mod keeper;
 mod owner;
 mod path;
@@ -128,9 +129,9 @@ impl Claims {
 
     /// Goes on with what is on record. Pods that are not `known` will never ask, and lose what they have.
     pub(crate) fn take_over(self: &Arc<Self>, known: impl Fn(&str) -> bool) {
-        let found = self.records.scan();
+        // Locked first, so that no volume is fenced between the reading of its record and its entry.
         let mut table = self.table();
-        for (record, done) in found {
+        for (record, done) in self.records.scan() {
             let strangers: Vec<String> =
                 record.users.keys().filter(|uid| !known(uid)).cloned().collect();
             let entry = self.entry(&mut table, record, done);

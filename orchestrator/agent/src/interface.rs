@@ -208,10 +208,11 @@ pub enum ImageError {
 
 /// Container images of this node.
 pub trait ImageStore: Send + Sync + 'static {
-    /// The image, if it is here whole.
+    /// The image, if it is here whole, and a pod with these `credentials` (as for [`ImageStore::pull`]) may use it.
     fn get<'a>(
         &'a self,
         reference: &'a str,
+        credentials: &'a [String],
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>>;
 
     /// Gets the image from its registry; `credentials` are the pod's `.dockerconfigjson` documents, to be tried in order.
@@ -220,6 +221,9 @@ pub trait ImageStore: Send + Sync + 'static {
         reference: &'a str,
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>>;
+
+    /// The signal that an image which is here names for stopping. For a container that runs already: nothing is checked, and no layer read.
+    fn stop_signal(&self, reference: &str) -> Option<String>;
 
     /// All images: references and digests as a node's status names them, and bytes.
     fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>>;
@@ -261,6 +265,11 @@ pub trait TokenSource: Send + Sync + 'static {
         pod: &'a PodRef,
         wish: &'a TokenWish,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>>;
+
+    /// Whether a token has ended before its time, with the key that has signed it. Does not wait.
+    fn is_void(&self, _token: &str) -> bool {
+        false
+    }
 }
 
 /// What a pod wants a certificate for.

@@ -23,6 +23,7 @@ mod cgroup;
 mod claims;
 mod config;
 mod container;
+mod deadline;
 mod disk;
 mod dns;
 mod env;

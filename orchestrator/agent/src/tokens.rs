@@ -6,7 +6,8 @@
 //!           └──── refresh ◄── watch ─┘ four fifths of a token's life are over
 //! ```
 //!
-//! How long a token is to count is measured by this program's own clock, whatever the machine's shows. While the API gives no other, a
+//! How long a token is to count is measured from when it came ([`Deadline`]), whatever date the machine's clock shows.
+//! One whose key was dropped is old at once. While the API gives no other, a
 //! pod keeps the token that it has, also the one that an earlier run of this program has fetched.
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::deadline::{Deadline, LOOK};
 use crate::host::Host;
 use crate::interface::{PodRef, PodToken, TokenError, TokenSource, TokenWish};
 use crate::pods::Pods;
@@ -26,8 +28,6 @@ use crate::pods::Pods;
 const AGAIN: Duration = Duration::from_secs(20);
 /// A token is replaced after this time, however long it counts. Kubernetes' figure.
 const OLD: Duration = Duration::from_secs(24 * 3600);
-/// At least this often it is seen whether there are pods at all any more.
-const LOOK: Duration = Duration::from_secs(60);
 
 /// See the module.
 pub(crate) struct Tokens {
@@ -40,9 +40,9 @@ pub(crate) struct Tokens {
 struct Held {
     text: String,
     /// When it is to be replaced.
-    old_at: Instant,
-    /// When its pod is told so; later again, if nothing came of it.
-    told_at: Instant,
+    old_at: Deadline,
+    /// When its pod is told so again, if nothing came of it.
+    again_at: Option<Instant>,
 }
 
 impl Tokens {
@@ -60,7 +60,7 @@ impl Tokens {
         let known = {
             let held = self.held();
             let held = held.get(&pod.uid).and_then(|tokens| tokens.get(wish));
-            if let Some(held) = held.filter(|held| Instant::now() < held.old_at) {
+            if let Some(held) = held.filter(|held| !self.is_old(held)) {
                 return Ok(held.text.clone());
             }
             held.map(|held| held.text.clone())
@@ -76,9 +76,11 @@ impl Tokens {
                 }
             },
         };
-        let old_at = Instant::now() + (life / 5 * 4).min(OLD);
-        let told_at = if is_new { old_at } else { old_at + AGAIN };
-        let held = Held { text: text.clone(), old_at, told_at };
+        let old_at = Deadline::now().after((life / 5 * 4).min(OLD));
+        // This node may not know yet of the key that has signed a new one.
+        let waits = !is_new || self.source.is_void(&text);
+        let held =
+            Held { text: text.clone(), old_at, again_at: waits.then(|| Instant::now() + AGAIN) };
         self.held().entry(pod.uid.clone()).or_default().insert(wish.clone(), held);
         self.news.notify_one();
         Ok(text)
@@ -93,8 +95,10 @@ impl Tokens {
     fn due(&self) -> Vec<String> {
         let (now, mut due) = (Instant::now(), Vec::new());
         for (uid, tokens) in self.held().iter_mut() {
-            let old = tokens.values_mut().filter(|held| held.told_at <= now);
-            if old.map(|held| held.told_at = now + AGAIN).count() > 0 {
+            let is_due =
+                |held: &Held| held.again_at.is_none_or(|at| at <= now) && self.is_old(held);
+            let old = tokens.values_mut().filter(|held| is_due(held));
+            if old.map(|held| held.again_at = Some(now + AGAIN)).count() > 0 {
                 due.push(uid.clone());
             }
         }
@@ -102,7 +106,14 @@ impl Tokens {
     }
 
     fn next(&self) -> Option<Instant> {
-        self.held().values().flat_map(BTreeMap::values).map(|held| held.told_at).min()
+        let now = Instant::now();
+        let next =
+            |held: &Held| held.again_at.filter(|at| *at > now).unwrap_or(held.old_at.instant());
+        self.held().values().flat_map(BTreeMap::values).map(next).min()
+    }
+
+    fn is_old(&self, held: &Held) -> bool {
+        held.old_at.has_come(Deadline::now()) || self.source.is_void(&held.text)
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<TokenWish, Held>>> {
@@ -139,6 +150,8 @@ mod tests {
     struct Api {
         count: AtomicUsize,
         is_down: AtomicBool,
+        /// The tokens before this one are void.
+        first: AtomicUsize,
     }
 
     impl TokenSource for Api {
@@ -155,6 +168,10 @@ mod tests {
                 }
             };
             Box::pin(std::future::ready(token))
+        }
+
+        fn is_void(&self, token: &str) -> bool {
+            token.parse().is_ok_and(|number: usize| number < self.first.load(Ordering::Relaxed))
         }
     }
 
@@ -188,6 +205,17 @@ mod tests {
         assert_eq!(get(&tokens, None).await.expect("another"), "1");
         tokens.forget("u");
         assert_eq!(tokens.next(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_token_whose_key_was_dropped_is_replaced_before_its_time() {
+        let api = Arc::new(Api::default());
+        let tokens = Arc::new(Tokens::new(api.clone()));
+        assert_eq!(get(&tokens, None).await.expect("a token"), "0");
+        api.first.store(1, Ordering::Relaxed);
+        assert_eq!((tokens.due(), tokens.due()), (vec!["u".to_owned()], Vec::new()), "told once");
+        assert_eq!(get(&tokens, None).await.expect("another"), "1");
+        assert!(tokens.due().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

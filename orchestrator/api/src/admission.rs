@@ -18,6 +18,7 @@ pub mod matching;
 mod node_limits;
 mod node_restriction;
 mod pod_certificates;
+mod pod_network;
 pub mod pod_security;
 mod policies;
 mod priority;
@@ -58,6 +59,7 @@ pub use limit_range::LimitRanger;
 pub use node_limits::NodeLimits;
 pub use node_restriction::NodeRestriction;
 pub use pod_certificates::PodCertificates;
+pub use pod_network::PodNetworkFits;
 pub use pod_security::PodSecurity;
 pub use policies::{Policies, WrittenPolicies};
 pub use priority::Priority;
@@ -269,6 +271,7 @@ impl Admission {
                 Arc::new(TrustBundles),
                 Arc::new(AddressPools),
                 Arc::new(FamiliesStay),
+                Arc::new(PodNetworkFits),
                 Arc::new(ExternalIps),
                 Arc::new(PodCertificates),
                 Arc::new(WebhookConditions),

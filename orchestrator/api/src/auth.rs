@@ -4,6 +4,7 @@
 //! of this program ([`User::system`]). People have a [`person`] on record beside their certificate. The [`Authorizer`] is asked about
 //! every request, those of controllers too; what it rests on is roles and their bindings ([`rbac`]).
 
+pub mod administrators;
 pub mod certificate;
 pub mod certificate_request;
 pub(crate) mod node;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::auth::User;
 use crate::patch::Patch;
-use crate::pipeline::{DeleteOptions, Pipeline, Target, WriteOptions};
+use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
 /// How many calls are under way at once: as many as a store commits together, and a small part of what it queues for others.
@@ -75,8 +75,7 @@ pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, S
             Ok(pipeline.create(user, &target, object.into(), &options).await?.revision)
         }
         Step::Update { key, subresource, object } => {
-            let target = target(pipeline, &key, subresource)?;
-            Ok(pipeline.update(user, &target, object.into(), &options).await?.revision)
+            update(pipeline, user, &key, subresource, object.into()).await
         }
         Step::Patch { key, subresource, patch } => {
             let target = target(pipeline, &key, subresource)?;
@@ -107,6 +106,21 @@ pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, S
             Ok(last)
         }
     }
+}
+
+/// [`Step::Update`], also of an object that has not been read yet.
+///
+/// # Errors
+/// The pipeline's.
+pub async fn update(
+    pipeline: &Pipeline,
+    user: &User,
+    key: &ObjectKey,
+    subresource: Option<&str>,
+    object: Input,
+) -> Result<u64, Status> {
+    let target = target(pipeline, key, subresource)?;
+    Ok(pipeline.update(user, &target, object, &WriteOptions::default()).await?.revision)
 }
 
 /// The answer to a TokenRequest for a ServiceAccount.

@@ -34,6 +34,11 @@ pub trait Client: Send + Sync {
         account: &'a ObjectKey,
         request: Value,
     ) -> BoxFuture<'a, Result<Value, Refusal>>;
+
+    /// What a voter finds of [`crate::share::lenders`] for this node. None if no voter says; and on a voter, which has looked itself.
+    fn lenders<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
 }
 
 /// Why the API did not do it: the part of a [`Status`] that a program or a log needs.

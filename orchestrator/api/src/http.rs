@@ -63,18 +63,20 @@ use asked::{Asked, Reader};
 use connection::clients::{Clients, Memory};
 use forms::{compress, negotiate};
 use metered::Meter;
-use pages::{discovery, health, openapi, openid, prometheus, recovery};
+use pages::{discovery, health, openapi, openid, prometheus, recovery, rotation};
 use query::Query;
 use route::Route;
 use streams::websocket;
 use turns::Turns;
 
-pub use aggregation::{Aggregator, FRONT_PROXY, FrontProxy};
+pub use aggregation::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
 pub use connection::limits::{Allowance, Limits, Seating};
-pub use connection::listen::{ServeError, TlsParts, serve, tls_config};
+pub use connection::listen::{ServeError, TlsParts, serve, tls_config, tls_config_on_record};
+pub use pages::backups::{BackupAnswer, BackupRequest, Backups};
 pub use pages::health::{GIT_VERSION, version};
 pub use pages::prometheus::MoreMetrics;
 pub use pages::recovery::Recovery;
+pub use pages::rotation::{Rotation, RotationOrder};
 pub use reply::Reply;
 pub(crate) use streams::proxy::endpoints;
 
@@ -87,6 +89,8 @@ pub struct Server {
     /// A path that the surroundings answer, to anybody.
     open_path: Option<OpenPath>,
     recovery: OnceLock<Arc<dyn Recovery>>,
+    rotation: OnceLock<Arc<dyn Rotation>>,
+    backups: OnceLock<Arc<dyn Backups>>,
     machines: OnceLock<Arc<dyn MachineStreams>>,
     certifier: OnceLock<Arc<dyn Certifier>>,
     aggregator: OnceLock<Arc<Aggregator>>,
@@ -161,6 +165,8 @@ impl Server {
             streams,
             open_path,
             recovery: OnceLock::new(),
+            rotation: OnceLock::new(),
+            backups: OnceLock::new(),
             machines: OnceLock::new(),
             certifier: OnceLock::new(),
             aggregator: OnceLock::new(),
@@ -176,6 +182,18 @@ impl Server {
     pub fn recover_by(&self, recovery: Arc<dyn Recovery>) {
         // A second word would be no other.
         let _ = self.recovery.set(recovery);
+    }
+
+    /// Lets the cluster's keys be replaced from now on. Said once.
+    pub fn rotate_by(&self, rotation: Arc<dyn Rotation>) {
+        // A second word would be no other.
+        let _ = self.rotation.set(rotation);
+    }
+
+    /// Lets administrators take backups and restore them from now on. Said once.
+    pub fn back_up_by(&self, backups: Arc<dyn Backups>) {
+        // A second word would be no other.
+        let _ = self.backups.set(backups);
     }
 
     /// Answers questions about the machines themselves from now on. Said once.
@@ -312,6 +330,12 @@ impl Server {
                     true => answer.and_then(|reply| watching::by_socket(reply, parts.clone())),
                     false => answer,
                 }
+            }
+            Route::Nowhere if context.path.starts_with(rotation::PATH) => {
+                self.rotate(context, parts).await
+            }
+            Route::Nowhere if let Some(found) = self.backups_at(context.path) => {
+                self.handle_backups(context, found, incoming).await
             }
             other => {
                 let answer = self.handle_path(context, other).await;

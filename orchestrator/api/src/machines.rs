@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::status::Status;
+use crate::streams::Connection;
 
 /// What is asked of a machine beside its objects: subresources of Machine. The API has asked the authorizer before it calls.
 pub trait MachineStreams: Send + Sync {
@@ -66,6 +67,11 @@ pub trait MachineStreams: Send + Sync {
         archive: ImageArchive,
         body: ImageBody,
     ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>>;
+
+    /// A session with the machine about one volume of a backup, or its copy of the state. No request of the API leads here.
+    fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(async move { Err(Status::nothing_there(format!("{machine} keeps no backups"))) })
+    }
 
     /// `machines/<name>/config` and `reset`. 400 with the machine's reason for what it does not do.
     fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>>;

@@ -25,10 +25,12 @@ pub(crate) mod decode;
 mod delete;
 mod evict;
 mod families;
+pub mod joining;
 mod lease;
 mod managed;
 mod node_ports;
 mod options;
+pub(crate) mod pod_ranges;
 mod read;
 pub(crate) mod review;
 mod room;
@@ -70,12 +72,12 @@ use write::Write;
 
 pub(crate) use room::mebibytes;
 
-pub use allocation::PodRange;
 pub use decode::Input;
 pub use delete::Deleted;
 pub use options::{
     DeleteOptions, FieldValidation, ListOptions, Match, ReadOptions, WatchOptions, WriteOptions,
 };
+pub use pod_ranges::PodRange;
 pub use podium_types::cidr::{Cidr, CidrError};
 pub use read::Listing;
 pub use served::Served;

@@ -94,6 +94,27 @@ pub(crate) fn suffix(random: u128) -> String {
         .collect()
 }
 
+/// Comes back at once, by way of the executor, whichever that is.
+pub async fn let_others_run() {
+    let mut has_left = false;
+    let leave = |context: &mut std::task::Context<'_>| {
+        if std::mem::replace(&mut has_left, true) {
+            return std::task::Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        std::task::Poll::Pending
+    };
+    std::future::poll_fn(leave).await;
+}
+
+/// For who decides on hundreds of objects in a row and has done so many: lets others run every few milliseconds.
+pub(crate) async fn take_turns(done: usize) {
+    const TURN: usize = 64;
+    if done > 0 && done.is_multiple_of(TURN) {
+        let_others_run().await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{suffix, uid};

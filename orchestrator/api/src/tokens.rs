@@ -8,7 +8,7 @@
 //!
 //! The cluster has keys for nothing else, so whatever one of them has signed is a token of this cluster; who else wants to check it
 //! finds their public halves at `/openid/v1/jwks`. The keys are in the store beside the certificate authority, so all voters have
-//! them and no object of the API shows them. One signs, all count: so a key can be replaced while its tokens live.
+//! them and no object of the API shows them. One signs, all count: so a key is replaced while its tokens live ([`crate::rotation`]).
 //!
 //! A token is good for as long as what it names is there ([`crate::auth::token`]): it need not be taken back.
 
@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use podium_store::{Guard, Operation, Revision, Transaction, TransactionId, View};
 
 pub use claims::{Bound, Claims, Named};
-pub use keys::{KeyError, Keys};
+pub use keys::{KeptKey, KeyError, Keys};
 
 /// Where the keys are in the store. Outside of `/registry/`: no object of the API is there.
 pub const KEY: &str = "/podium/tokens";
@@ -30,6 +30,9 @@ pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// What the token of every pod asks for, in seconds: an odd number, by which it is known from one that somebody has chosen.
 pub(crate) const POD_SECONDS: i64 = 3607;
+
+/// The longest life of a token, in seconds. There is an end to it, so that the keys can be replaced.
+pub const SECONDS_MAX: i64 = 365 * 24 * 3600;
 
 /// Whether the cluster gives tokens. It does from its beginning, unless it was made before there were any.
 #[must_use]

@@ -34,8 +34,12 @@ mod balancers;
 mod behaviours;
 #[path = "pipeline/certificates.rs"]
 mod certificates;
+#[path = "pipeline/joining.rs"]
+mod joining;
 #[path = "pipeline/pod_certificates.rs"]
 mod pod_certificates;
+#[path = "pipeline/pod_network.rs"]
+mod pod_network;
 #[path = "pipeline/pod_parts.rs"]
 mod pod_parts;
 #[path = "pipeline/policy.rs"]

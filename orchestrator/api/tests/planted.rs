@@ -10,9 +10,8 @@ use podium_api::admission::{Admission, Review, Validating};
 use podium_api::bugs::{Bug, Bugs};
 use podium_api::pipeline::{Config, DeleteOptions, WriteOptions};
 use podium_api::seams::SystemIds;
-use podium_api::share::Feed;
+use podium_api::share::{Detail, Feeds};
 use podium_api::{Pipeline, Status, User};
-use podium_store::MirrorNews;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
@@ -87,13 +86,13 @@ async fn holds(bug: Bug, world: &World) -> bool {
             pipeline.create(&admin, &target, named("late").into(), &options).await.is_err()
         }
         Bug::FeedSkipsRevision => {
-            let mut feed = Feed::open(&world.pipeline, "n1").await.expect("a feed");
-            while !matches!(feed.next(ready(())).await.expect("news"), MirrorNews::Whole(_)) {}
+            let feeds = Feeds::new(&world.pipeline);
+            let mut feed = feeds.open("n1", Detail::Digests).await.expect("a feed");
+            feed.next(ready(())).await.expect("the whole");
             let mut service = named("s");
             service["spec"] = json!({"ports": [{"port": 80}]});
             world.create(resources::SERVICES, service).await.expect("created");
-            let news = feed.next(ready(())).await.expect("news");
-            matches!(news, MirrorNews::Changes { changes, .. } if !changes.is_empty())
+            !feed.next(ready(())).await.expect("news").pieces.is_empty()
         }
     }
 }

@@ -87,6 +87,10 @@ impl Controller for UpgradeController {
         vec![key()]
     }
 
+    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+        world.nodes().count()
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
         let members = observe(world, &self.leader);
         let (Some(object), Some(upgrade)) = (world.object(key), world.get::<ClusterUpgrade>(key))

@@ -78,6 +78,17 @@ pub trait Controller: Send + Sync {
         key.clone()
     }
 
+    /// Whether what runs depends on it to go on serving. In a long queue its keys go before those of controllers that only add.
+    fn keeps_alive(&self) -> bool {
+        false
+    }
+
+    /// How many things a plan of this key goes through, however little has changed. A key of thousands rests between two plans.
+    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+        let _ = (world, key);
+        0
+    }
+
     /// What to tell the user when the API refused a step with this message, if anything.
     fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
         let _ = (world, key, verb, message);
@@ -159,6 +170,10 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(disks::Snapshotter),
         Box::new(disks::Steward),
         Box::new(disks::Surveyor),
+        Box::new(disks::Tender),
+        Box::new(disks::Leveller),
+        Box::new(disks::SnapshotOrders),
+        Box::new(disks::Rescuer),
         Box::new(SnapshotController),
         Box::new(SnapshotProtection),
         Box::new(DaemonSetController),

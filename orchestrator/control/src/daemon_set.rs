@@ -7,7 +7,7 @@
 //!   maxSurge         the new pod is made, and the old one goes when that serves
 //! ```
 //!
-//! An old pod that does not serve is replaced whatever these say. A plan looks at every node.
+//! An old pod that does not serve is replaced whatever these say. A plan looks at every node, so in a large cluster plans keep a distance.
 //!
 //! `placement` knows which nodes are to have a pod; `startup` opens a new node to other pods.
 
@@ -53,6 +53,10 @@ impl Controller for DaemonSetController {
             return concerned::<DaemonSet>(world, change);
         }
         world.all::<DaemonSet>().map(|(key, _)| (**key).clone()).collect()
+    }
+
+    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+        world.nodes().count()
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {

@@ -1,8 +1,10 @@
-//! The leader's part of the built-in drivers `local.podium.dev` and `nfs.podium.dev`: what the sidecars of a CSI driver would do.
+//! The leader's part of the built-in drivers `local.podium.dev`, `replicated.podium.dev` and `nfs.podium.dev`: what the sidecars of a CSI driver would do.
 //!
 //! ```text
 //!   claim ──► Allotment ──(its node makes it)──► PersistentVolume ──(released)──► Allotment erased ──► PersistentVolume gone
 //! ```
+//!
+//! A volume of `replicated` has a ReplicatedVolume in the place of its Allotment; what only such a one needs is in `replicated`.
 //!
 //! | controller | its keys | job |
 //! |---|---|---|
@@ -10,7 +12,7 @@
 //! | [`Resizer`] | claims with one | grows it, and says when its bytes are lost |
 //! | [`Deleter`] | volumes | deletes the Allotment of one that is released, then the volume |
 //! | [`Snapshotter`] | VolumeSnapshotContents | both of these for snapshots |
-//! | [`Steward`] | Allotments | the only one that orders bytes to be erased |
+//! | [`Steward`] | Allotments and ReplicatedVolumes | the only one that orders bytes to be erased |
 //! | [`Surveyor`] | classes and nodes | tells the scheduler of each machine's room |
 //!
 //! # Invariants
@@ -20,8 +22,10 @@
 //! - A claim that has had a volume gets no other.
 
 mod deleter;
+mod holding;
 pub mod order;
 mod provisioner;
+pub(crate) mod replicated;
 mod resizer;
 mod snapshotter;
 mod source;
@@ -29,30 +33,51 @@ mod steward;
 mod surveyor;
 
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER};
-use podium_types::{ObjectKey, Quantity, Step};
+use podium_types::kinds::podium::allotment::{Allotment, LOCAL_DRIVER, NFS_DRIVER};
+use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use podium_types::{Machine, ObjectKey, Quantity, Step};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::object::{Object, Typed};
 use crate::scheduler::filter;
-use crate::storage::{Link, Volume};
+use crate::storage::{Claim, Link, Volume};
 use crate::world::{Change, World};
 
 pub use deleter::Deleter;
 pub use provisioner::Provisioner;
 pub(crate) use provisioner::refusal;
+pub use replicated::{Leveller, Rescuer, SnapshotOrders, Tender};
 pub use resizer::Resizer;
 pub use snapshotter::Snapshotter;
 pub use steward::Steward;
 pub use surveyor::Surveyor;
 
+use holding::Holding;
+
+const DRIVERS: [&str; 3] = [LOCAL_DRIVER, REPLICATED_DRIVER, NFS_DRIVER];
 /// Keeps an Allotment until its bytes are erased.
 const BYTES_PROTECTION: &str = "podium.dev/bytes";
 /// Keeps a volume until its policy is carried out. The name is that of Kubernetes' provisioners.
 const POLICY_PROTECTION: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 pub(crate) fn is_built_in(driver: &str) -> bool {
-    [LOCAL_DRIVER, NFS_DRIVER].contains(&driver)
+    DRIVERS.contains(&driver)
+}
+
+/// Whether a driver's volumes are files on the machines' disks.
+fn is_on_disks(driver: &str) -> bool {
+    [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&driver)
+}
+
+/// The handle of the volume that is made for a claim, and its name.
+fn handle_for(claim: &Claim) -> String {
+    format!("pvc-{}", claim.head.uid)
+}
+
+/// A machine that has left can come back only after a reset.
+fn has_left(world: &World, node: &str) -> bool {
+    world.node(node).is_none() && world.named::<Machine>("", node).is_none()
 }
 
 fn allotment_key(name: &str) -> ObjectKey {
@@ -70,25 +95,27 @@ fn handle_of(volume: &Volume) -> Option<&str> {
 
 /// The volumes with this handle: one, unless an administrator has made more.
 fn volumes_of<'a>(world: &'a World, handle: &'a str) -> impl Iterator<Item = &'a Volume> {
-    [LOCAL_DRIVER, NFS_DRIVER].into_iter().flat_map(move |driver| {
+    DRIVERS.into_iter().flat_map(move |driver| {
         world.linked::<Volume>(&Link::Called(format!("kubernetes.io/csi/{driver}^{handle}")))
     })
 }
 
-/// The Allotments whose standing may differ by a change: itself, or those of a node that has come, gone, or begun or ceased to be Ready.
-fn touched<'a>(world: &'a World, change: &'a Change) -> Vec<(&'a str, &'a Allotment)> {
-    if change.key.resource == Allotment::RESOURCE {
-        return change
-            .sides_of::<Allotment>()
-            .map(|it| (change.key.name.as_str(), &**it))
-            .collect();
+/// The bytes whose standing may differ by a change: themselves, or those of a node that has come, gone, or begun or ceased to be Ready.
+fn touched<'a>(world: &'a World, change: &'a Change) -> Vec<(&'a str, Holding<'a>)> {
+    let name = change.key.name.as_str();
+    let mut all: Vec<_> = change.sides().filter_map(Holding::of).map(|it| (name, it)).collect();
+    let is_gone = change.key.resource == Machine::RESOURCE && change.after.is_none();
+    if is_gone || readiness_changed(change) {
+        let allotments = world.all::<Allotment>();
+        let its = allotments.filter(|(_, it)| it.spec.node_name == name || it.spec.nfs.is_some());
+        all.extend(its.map(|(key, it)| (key.name.as_str(), Holding::Single(it))));
     }
-    let is_gone = change.key.resource == podium_types::Machine::RESOURCE && change.after.is_none();
-    if !is_gone && !readiness_changed(change) {
-        return Vec::new();
+    if is_gone || replicated::place_changed(change) || surveyor::room_changed(change) {
+        let named = replicated::kept_by(world, name)
+            .filter_map(|it| Some((it.metadata.name.as_deref()?, it)));
+        all.extend(named.map(|(name, it)| (name, Holding::Replicated(it))));
     }
-    let all = world.all::<Allotment>().map(|(key, it)| (key.name.as_str(), &**it));
-    all.filter(|(_, it)| it.spec.node_name == change.key.name || it.spec.nfs.is_some()).collect()
+    all
 }
 
 fn readiness_changed(change: &Change) -> bool {
@@ -108,12 +135,13 @@ fn messenger(world: &World) -> Option<&str> {
     ready.min_by_key(|(_, node)| !votes(node)).map(|(key, _)| key.name.as_str())
 }
 
-fn order(name: &str, spec: &AllotmentSpec) -> Step {
+/// The step that makes an Allotment or a ReplicatedVolume.
+fn order<Kind: Typed>(name: &str, spec: &impl Serialize) -> Step {
     let object = json!({
-        "apiVersion": "podium.dev/v1", "kind": Allotment::KIND,
+        "apiVersion": "podium.dev/v1", "kind": Kind::KIND,
         "metadata": {"name": name, "finalizers": [BYTES_PROTECTION]}, "spec": spec,
     });
-    Step::Create { resource: Allotment::RESOURCE, object }
+    Step::Create { resource: Kind::RESOURCE, object }
 }
 
 fn bytes(quantity: Quantity) -> u64 {

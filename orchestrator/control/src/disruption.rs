@@ -49,7 +49,12 @@ impl Controller for DisruptionController {
             return vec![(*change.key).clone()];
         }
         let namespace = &change.key.namespace;
-        let scale = change.sides().any(|object| object.view.replicas().is_some());
+        // The status of a workload changes with each of its pods, and no budget goes by it.
+        let [before, after] = [&change.before, &change.after].map(|side| {
+            let object = side.as_ref()?;
+            Some((object.view.replicas()?, object.uid(), &object.metadata.owners))
+        });
+        let scale = before != after;
         let mut keys: Vec<ObjectKey> = if scale {
             let budgets = world.in_namespace::<PodDisruptionBudget>(namespace);
             budgets.map(|object| (*object.key).clone()).collect()
@@ -90,7 +95,8 @@ fn plan(world: &World, object: &Object, budget: &PodDisruptionBudget, now: Now) 
         let selector = spec.selector.as_ref();
         selector.is_some_and(|selector| selector::selects(selector, Some(&likeness.labels)))
     };
-    let tallies = world.tallies(&object.key.namespace);
+    let labels = spec.selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
+    let tallies = world.tallies_with(&object.key.namespace, labels);
     let tallies: Vec<_> = tallies.filter(|(likeness, _)| selected(likeness)).collect();
 
     let before = budget.status.clone().unwrap_or_default();

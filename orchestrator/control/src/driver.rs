@@ -40,6 +40,9 @@
 //! - What may wait ([`Plan::may_wait`](crate::Plan::may_wait)) does, and is planned anew with all that has come since.
 //! - A step makes so many plans at most; if some are left, [`Driver::next_wake`] is at once. So whoever has more to say than events
 //!   (beats, answers) is heard in between, however much there is to do.
+//! - Keys are planned in the order in which they were asked for; in a long queue those go first that keep alive what runs. A key whose
+//!   plan goes through thousands of things rests after it, so it takes a small part of the leader's time however often it is asked for.
+//! - Who is behind says so ([`Backlog`]), and records no Events but warnings meanwhile.
 //! - The actions are a function of the inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +53,7 @@ use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
 use podium_types::notice::Known;
-use podium_types::{Notice, Now, ObjectKey, Step};
+use podium_types::{Notice, Now, ObjectKey, Severity, Step};
 
 use crate::autoscaler::{Meter, Summaries};
 use crate::controller::Controller;
@@ -60,10 +63,14 @@ use crate::plan::{Deed, Report, Verb};
 use crate::scheduler::extenders::{Answer, Question};
 use crate::world::{Change, ObjectEvent, World};
 
+mod backlog;
 mod queue;
 #[cfg(test)]
 mod tests;
 
+use backlog::Bulletin;
+
+pub use backlog::Backlog;
 pub use queue::{Queue, TaskKey};
 
 /// How many runs may be under way at once. Enough to fill a group commit of the store, little enough that a plan made now
@@ -74,6 +81,17 @@ const MOST_WAITING: usize = 512;
 
 /// The most plans, and about the most calls, that one step makes: some milliseconds of work.
 const MOST_PLANS: usize = 512;
+
+/// A plan that goes through so many things takes milliseconds.
+const BROAD: usize = 2_000;
+/// For each of them its key rests so long: some times what it has taken, and a twentieth of a second for ten thousand.
+const REST: Duration = Duration::from_micros(5);
+
+/// So many Events tell what one run has done to one object, as in Kubernetes. Nobody reads that the 400th pod was created too.
+const MOST_TOLD: usize = 25;
+
+/// What may wait does so many times as long while the leader is behind: numbers on the move matter less than moving them.
+const PATIENCE_BEHIND: u32 = 10;
 
 /// Names one [`Action::Run`] of a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -223,22 +241,29 @@ pub struct Driver {
     /// Who lives, if anybody is to judge that.
     health: Option<Health>,
     meter: Meter,
+    bulletin: Bulletin,
+    /// How many Events were left out.
+    untold: u64,
 }
 
 impl Driver {
     /// Starts from a snapshot: every object in `world` counts as new.
     #[must_use]
     pub fn new(controllers: Vec<Box<dyn Controller>>, world: World) -> Self {
+        let urgent = (0..controllers.len()).filter(|index| controllers[*index].keeps_alive());
+        let queue = Queue::with_urgent(urgent);
         let mut driver = Self {
             world,
             controllers,
-            queue: Queue::default(),
+            queue,
             runs: BTreeMap::new(),
             waiting: BTreeSet::new(),
             last_run: 0,
             interrupted: false,
             health: None,
             meter: Meter::default(),
+            bulletin: Bulletin::default(),
+            untold: 0,
         };
         driver.queue.reached(driver.world.revision());
         for object in driver.world.objects() {
@@ -283,6 +308,12 @@ impl Driver {
         self.runs.is_empty() && self.queue.idle()
     }
 
+    /// What waits, and for how long it has.
+    #[must_use]
+    pub fn backlog(&self, now: Now) -> Backlog {
+        Backlog::of(&self.world, &self.queue, self.untold, now)
+    }
+
     /// When to give [`Input::Woken`], on the monotonic clock.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
@@ -290,15 +321,21 @@ impl Driver {
             return Some(Duration::ZERO);
         }
         let look = self.health.as_ref().and_then(Health::next_look);
-        [self.queue.next_wake(), look, self.meter.next_round(&self.world)]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.queue.next_wake(),
+            look,
+            self.meter.next_round(&self.world),
+            self.bulletin.next_look(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Takes in what happened and says what to do now.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
+        self.queue.set_time(now.monotonic);
         match input {
             Input::Observed { events, through } => {
                 self.observe(&events, through, now.monotonic, &mut actions);
@@ -333,6 +370,8 @@ impl Driver {
         self.look(now.monotonic);
         self.queue.wake(now.monotonic);
         self.start_runs(now, &mut actions);
+        let notes = self.bulletin.look(&self.world, &self.backlog(now), now);
+        actions.extend((!notes.is_empty()).then_some(Action::Report(notes)));
         actions
     }
 
@@ -415,11 +454,19 @@ impl Driver {
                 actions.extend(self.world.cases.note(*errands).into_iter().map(Action::Consult));
             }
             plans += 1 + plan.steps.len();
+            let breadth = controller.breadth(&self.world, &task.key);
+            if breadth >= BROAD {
+                self.queue.rest(&task, REST.saturating_mul(breadth.try_into().unwrap_or(u32::MAX)));
+                plans = MOST_PLANS;
+            }
             if plan.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, plan.wake_after);
                 continue;
             }
-            if let Some(patience) = plan.may_wait
+            let patience = |usual: Duration| {
+                if self.backlog(now).is_pressing() { usual * PATIENCE_BEHIND } else { usual }
+            };
+            if let Some(patience) = plan.may_wait.map(patience)
                 && self.queue.put_off(now.monotonic, &task, patience, plan.wake_after)
             {
                 continue;
@@ -484,14 +531,24 @@ impl Driver {
         }
     }
 
-    /// Has notices recorded as Events.
+    /// Has notices recorded as Events, as far as they are worth it.
     fn tell<'a>(
-        &self,
+        &mut self,
         notices: impl Iterator<Item = &'a Notice>,
         now: Now,
         actions: &mut Vec<Action>,
     ) {
-        let calls: Vec<Step> = notices.map(|notice| record(&self.world, notice, now)).collect();
+        let most = if self.backlog(now).is_pressing() { 0 } else { MOST_TOLD };
+        let (mut calls, mut told) = (Vec::new(), BTreeMap::<&str, usize>::new());
+        for notice in notices {
+            let told = told.entry(&notice.regarding.uid).or_default();
+            *told += 1;
+            if *told <= most || notice.severity == Severity::Warning {
+                calls.push(record(&self.world, notice, now));
+            } else {
+                self.untold += 1;
+            }
+        }
         if !calls.is_empty() {
             actions.push(Action::Report(calls));
         }

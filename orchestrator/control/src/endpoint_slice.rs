@@ -60,6 +60,14 @@ impl Controller for EndpointSliceController {
         Vec::new()
     }
 
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+
+    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+        listed(world, key)
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
         match (world.object(key), world.get::<Service>(key)) {
             (Some(object), Some(service)) => plan(world, object, service),
@@ -70,6 +78,13 @@ impl Controller for EndpointSliceController {
 
 pub(crate) fn service_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(Service::RESOURCE, namespace, name)
+}
+
+/// How many endpoints the slices of a Service have.
+pub(crate) fn listed(world: &World, service: &ObjectKey) -> usize {
+    let slices = world.slices_of(&service.namespace, &service.name);
+    let slices = slices.filter_map(|slice| EndpointSlice::of(&slice.view));
+    slices.map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum()
 }
 
 pub(crate) fn service_of(slice: &Object) -> Option<&str> {
@@ -124,7 +139,7 @@ fn plan(world: &World, object: &Object, service: &Service) -> Plan {
     if selector.is_none() || external || object.terminating() {
         return Plan::nothing();
     }
-    let selected = world.tallies(&object.key.namespace);
+    let selected = world.tallies_with(&object.key.namespace, selector);
     let selected = selected.filter(|(likeness, _)| selects(service, &likeness.labels));
     let pods: Vec<_> = selected.flat_map(|(_, tally)| tally.ranked()).collect();
     let mut wanted: BTreeMap<ShapeKey, (Shape, Vec<Backend<'_>>)> = BTreeMap::new();

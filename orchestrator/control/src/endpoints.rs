@@ -21,7 +21,7 @@ use podium_types::{Now, ObjectKey, Step};
 
 use crate::controller::Controller;
 use crate::endpoint_slice::packing::{self, HEADLESS, MOST};
-use crate::endpoint_slice::{families, service_key, service_of};
+use crate::endpoint_slice::{families, listed, service_key, service_of};
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::selector::Labels;
@@ -60,6 +60,10 @@ impl Controller for EndpointsController {
             return names.map(|name| service_key(namespace, name)).collect();
         }
         Vec::new()
+    }
+
+    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+        listed(world, key)
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
@@ -154,16 +158,38 @@ type Ports = Vec<(Option<String>, Option<String>, Option<i32>)>;
 
 /// Addresses that have the same ports.
 #[derive(Default)]
-struct Group {
+struct Group<'a> {
     ports: Vec<EndpointPort>,
-    ready: BTreeMap<(Option<IpAddr>, String), EndpointAddress>,
-    not_ready: BTreeMap<(Option<IpAddr>, String), EndpointAddress>,
+    ready: Lowest<'a>,
+    not_ready: Lowest<'a>,
+}
+
+/// The lowest addresses of a list: as many as can stay, and one to show that not all can. Of thousands, the others are never copied.
+#[derive(Default)]
+struct Lowest<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
+
+impl<'a> Lowest<'a> {
+    fn add(&mut self, ip: &'a str, endpoint: &'a Endpoint) {
+        let place = (ip.parse().ok(), ip);
+        let is_full = self.0.len() > MOST_ADDRESSES;
+        if is_full && self.0.last_key_value().is_some_and(|(last, _)| *last < place) {
+            return;
+        }
+        if self.0.insert(place, endpoint).is_none() && is_full {
+            self.0.pop_last();
+        }
+    }
+
+    fn list(self) -> Option<Vec<EndpointAddress>> {
+        let addresses = self.0.into_iter().map(|((_, ip), endpoint)| address(ip, endpoint));
+        Some(addresses.collect::<Vec<_>>()).filter(|list| !list.is_empty())
+    }
 }
 
 /// What the slices of a Service say in the family of its first address.
 fn subsets(world: &World, object: &Object, service: &Service) -> Vec<EndpointSubset> {
     let family = families(service).into_iter().next().unwrap_or_default();
-    let mut groups: BTreeMap<Ports, Group> = BTreeMap::new();
+    let mut groups: BTreeMap<Ports, Group<'_>> = BTreeMap::new();
     for slice in world.slices_of(&object.key.namespace, &object.key.name) {
         let Some(view) = EndpointSlice::of(&slice.view) else { continue };
         if !packing::is_of(slice, object, packing::US) || view.address_type != family {
@@ -180,20 +206,12 @@ fn subsets(world: &World, object: &Object, service: &Service) -> Vec<EndpointSub
                 (Some(false), _) => &mut group.not_ready,
                 _ => &mut group.ready,
             };
-            list.extend(
-                endpoint
-                    .addresses
-                    .iter()
-                    .map(|ip| ((ip.parse().ok(), ip.clone()), address(ip, endpoint))),
-            );
+            endpoint.addresses.iter().for_each(|ip| list.add(ip, endpoint));
         }
     }
-    let list = |addresses: BTreeMap<_, EndpointAddress>| {
-        Some(addresses.into_values().collect::<Vec<_>>()).filter(|list| !list.is_empty())
-    };
-    let subset = |group: Group| EndpointSubset {
-        addresses: list(group.ready),
-        not_ready_addresses: list(group.not_ready),
+    let subset = |group: Group<'_>| EndpointSubset {
+        addresses: group.ready.list(),
+        not_ready_addresses: group.not_ready.list(),
         ports: Some(group.ports).filter(|ports| !ports.is_empty()),
     };
     groups.into_values().map(subset).filter(|subset| count(subset) > 0).collect()
@@ -241,6 +259,16 @@ fn cut(subsets: &mut Vec<EndpointSubset>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn of_thousands_the_lowest_are_kept_and_one_more() {
+        let ip = |number: u32| std::net::Ipv4Addr::from_bits(number).to_string();
+        let all: Vec<String> = (0..6_000).map(|number| ip(number * 7 % 3_000)).collect();
+        let (endpoint, mut lowest) = (Endpoint::default(), Lowest::default());
+        all.iter().for_each(|ip| lowest.add(ip, &endpoint));
+        let kept = lowest.list().into_iter().flatten().map(|address| address.ip);
+        assert!(kept.eq((0..=1_000).map(ip)));
+    }
 
     #[test]
     fn those_that_are_ready_stay_when_there_are_too_many() {

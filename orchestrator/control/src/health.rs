@@ -66,6 +66,8 @@ pub struct Judgement {
     pub ready: bool,
     /// It lives and has said for [`Timings::unready`] that it is not ready.
     pub long_unready: bool,
+    /// It has been dead for [`Timings::given_up`].
+    pub given_up: bool,
     /// Since when, on the leader's monotonic clock, it has had each taint with the effect `NoExecute`, by key.
     pub tainted: BTreeMap<String, Duration>,
 }
@@ -85,6 +87,7 @@ struct Known {
     last_death: Duration,
     unready_since: Option<Duration>,
     long_unready: bool,
+    given_up: bool,
     tainted: BTreeMap<String, Duration>,
 }
 
@@ -185,8 +188,11 @@ impl Health {
         for (name, known) in &mut self.nodes {
             let life = if *name == self.me { Life::Alive } else { look.judge(name, known) };
             let long = known.unready_since.is_some_and(|at| now >= at + timings.unready);
-            if life != known.life || long != known.long_unready {
-                known.long_unready = long;
+            let is_late =
+                known.given_up || (look.may_die && now >= known.last_death + timings.given_up);
+            let given_up = [life, known.life] == [Life::Dead; 2] && is_late;
+            if (life, long, given_up) != (known.life, known.long_unready, known.given_up) {
+                (known.long_unready, known.given_up) = (long, given_up);
                 known.enter(life, &timings, now);
                 changed.push(name.clone());
             }
@@ -202,6 +208,7 @@ impl Health {
             life: known.life,
             ready: known.ready,
             long_unready: known.long_unready,
+            given_up: known.given_up,
             tainted: known.tainted.clone(),
         })
     }
@@ -256,6 +263,7 @@ impl Known {
             last_death: now,
             unready_since: None,
             long_unready: false,
+            given_up: false,
             tainted: BTreeMap::new(),
         }
     }

@@ -77,6 +77,10 @@ impl Controller for JobController {
         }
     }
 
+    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+        world.object(key).map_or(0, |object| world.dependents_count(object.uid()))
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, job)) = world.whole::<Job>(key) else { return Plan::nothing() };
         let (Some(spec), Some(selector)) = (&job.spec, object.view.selector()) else {

@@ -15,7 +15,7 @@ use crate::plan::Plan;
 use crate::world::{Change, World};
 
 /// What it is called.
-pub const NAME: &str = "podium-leader";
+pub const NAME: &str = podium_types::kinds::coordination::lease::LEADER;
 
 /// See the module.
 #[derive(Debug, Clone, Default)]
@@ -53,7 +53,7 @@ impl Controller for LeaderLease {
     }
 }
 
-fn key() -> ObjectKey {
+pub(crate) fn key() -> ObjectKey {
     ObjectKey::new(Lease::RESOURCE, namespace::SYSTEM, NAME)
 }
 

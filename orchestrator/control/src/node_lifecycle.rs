@@ -60,6 +60,10 @@ impl Controller for NodeLifecycle {
         vec![key_of(node)]
     }
 
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
         let (Some(object), Some(node)) = (world.object(key), world.get::<Node>(key)) else {
             return Plan::nothing();

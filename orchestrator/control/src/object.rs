@@ -31,6 +31,7 @@ use podium_types::kinds::podium::address_pool::AddressPool;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::announcement::Announcement;
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
 use podium_types::{
     ClusterUpgrade, GroupResource, Machine, Notice, ObjectKey, Propagation, Regarding, Severity,
@@ -123,6 +124,7 @@ pub enum View {
     NodeDrivers(Arc<storage::NodeDrivers>),
     Capacity(Arc<storage::Capacity>),
     Allotment(Arc<Allotment>),
+    ReplicatedVolume(Arc<ReplicatedVolume>),
     /// One of the custom kinds of [`crate::snapshot`].
     Snapshotting(Arc<serde_json::Value>),
     /// A CustomResourceDefinition.
@@ -245,6 +247,7 @@ typed! {
     SchedulerProfile => resources::SCHEDULER_PROFILES,
     Machine => resources::MACHINES,
     Allotment => resources::ALLOTMENTS,
+    ReplicatedVolume => resources::REPLICATED_VOLUMES,
     ClusterUpgrade => resources::CLUSTER_UPGRADES,
     AddressPool => resources::ADDRESS_POOLS,
     Announcement => resources::ANNOUNCEMENTS,
@@ -256,7 +259,7 @@ whole! {
     APIService, AddressPool, Announcement, BgpPeer,
     Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
     Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,
-    HorizontalPodAutoscaler, FlowSchema, SchedulerProfile, Allotment,
+    HorizontalPodAutoscaler, FlowSchema, SchedulerProfile, Allotment, ReplicatedVolume,
 }
 
 fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {

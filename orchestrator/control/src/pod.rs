@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use podium_types::k8s::api::core::v1::PodCondition;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -51,8 +52,8 @@ pub struct Pod {
     pub network: Network,
     /// What speaks for it, and against it.
     pub record: Record,
-    /// `status.conditions`, as stored; seldom looked at.
-    conditions: Box<str>,
+    /// `status.conditions`, in the store's own bytes; seldom looked at.
+    conditions: Bytes,
 }
 
 /// What pods are alike in: by it a workload's pods are counted, Services select them, and the scheduler keeps them apart.
@@ -237,7 +238,7 @@ impl Pod {
     #[must_use]
     pub fn conditions(&self) -> Vec<PodCondition> {
         // They were read when the pod was.
-        serde_json::from_str(&self.conditions).unwrap_or_default()
+        serde_json::from_slice(&self.conditions).unwrap_or_default()
     }
 
     /// The step that gives it these conditions, if nobody has changed it since.

@@ -48,6 +48,10 @@ impl Controller for Rebalancer {
         has_come.then(|| ObjectKey::new(Node::RESOURCE, "", "")).into_iter().collect()
     }
 
+    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+        world.nodes().count()
+    }
+
     fn plan(&self, world: &World, _: &ObjectKey, now: Now) -> Plan {
         let returns = world.all::<Node>().filter_map(|(_, node)| ready_since(node));
         let ages = returns.map(|since| elapsed(since, now)).filter(|age| *age < NOVELTY);

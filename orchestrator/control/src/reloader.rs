@@ -42,9 +42,8 @@ impl Controller for Reloader {
             return change.after.iter().filter_map(key).collect();
         }
         let here = &change.key.namespace;
-        let all =
-            world.in_namespace::<Deployment>(here).chain(world.in_namespace::<StatefulSet>(here));
-        all.chain(world.in_namespace::<DaemonSet>(here)).filter_map(key).collect()
+        let all = world.rolling::<Deployment>(here).chain(world.rolling::<StatefulSet>(here));
+        all.chain(world.rolling::<DaemonSet>(here)).filter_map(key).collect()
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
@@ -52,7 +51,8 @@ impl Controller for Reloader {
     }
 }
 
-fn asking(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
+/// The metadata and the template of a workload that asks for this.
+pub(crate) fn asking(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
     let (metadata, template) = match &object.view {
         View::Deployment(it) => (&it.metadata, &it.spec.template),
         View::StatefulSet(it) => (&it.metadata, &it.spec.template),

@@ -16,7 +16,7 @@
 //! a node changes in a way that matters ([`Controller::keys_for`]), on a world that has all bindings of the pass before.
 //!
 //! `pass` goes through the lines, `candidates` has the nodes and what the pass has taken of them, `group` finds the best node for the next
-//! of a line by asking all of them or, where many are to come, by a `shortlist`; `filter`, `selector`, `spread`, `company`, `volumes` and
+//! of a line by asking all of them or, where many are to come, by a `shortlist`, in a large cluster of a `sample`; `filter`, `selector`, `spread`, `company`, `volumes` and
 //! `score` say what is allowed and what is good, `shares` which tenant is next, `preemption` who makes room, and `verdict` what users are told.
 //!
 //! Each `schedulerName` that is ours has a `profile`. Pods of others are left alone.
@@ -38,6 +38,7 @@ mod group;
 mod pass;
 mod preemption;
 mod profile;
+mod sample;
 mod score;
 pub mod selector;
 mod shares;
@@ -108,6 +109,26 @@ pub(crate) fn next_node<'a>(world: &'a World, pod: &'a Pod) -> Option<&'a NodeBo
     let candidates = candidates::Candidates::new(world);
     let node = group::Group::new(&candidates, &pod.likeness, &pod.spec).scan(&candidates)?;
     Some(candidates.nodes[node].book)
+}
+
+/// How many pods of our schedulers are on no node: those that may be tried, that have gates, and that fit nowhere.
+pub(crate) fn pending(world: &World) -> [usize; 3] {
+    let mut queues = [0; 3];
+    for (name, queue, pods) in world.waiting_counts() {
+        if profile::Profile::named(world, name).is_some() {
+            queues[queue] += pods;
+        }
+    }
+    queues
+}
+
+/// The nodes, by name, on which a pod would fit if each had a copy in sync of all its replicated volumes.
+pub(crate) fn nodes_but_for_copies<'a>(world: &'a World, pod: &'a Pod) -> Vec<&'a NodeBook> {
+    let candidates = candidates::Candidates::new(world);
+    let mut group = group::Group::new(&candidates, &pod.likeness, &pod.spec);
+    group.volumes.overlook_copies();
+    let fitting = (0..candidates.nodes.len()).filter(|it| group.score(&candidates, *it).is_some());
+    fitting.map(|node| candidates.nodes[node].book).collect()
 }
 
 /// Whether there is a pod to place, or another takes room or a place in a spread otherwise than before.

@@ -9,7 +9,8 @@
 //! # Invariant
 //!
 //! No name runs twice: a pod is made when the API has none of its name, and the API forgets a pod when its node says that it has ended.
-//! So the pod of a dead machine is not replaced until the machine is back, or its Node is deleted or marked as out of service.
+//! So the pod of a dead machine is not replaced until the machine is back, or its Node is deleted or marked as out of service; unless all
+//! its claims are replicated (`disks::Rescuer`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,6 +51,10 @@ impl Controller for StatefulSetController {
         let mut keys = concerned::<StatefulSet>(world, change);
         keys.extend(claims::concerned(world, change));
         keys
+    }
+
+    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+        world.object(key).map_or(0, |object| world.dependents_count(object.uid()))
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {

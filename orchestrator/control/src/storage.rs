@@ -15,7 +15,7 @@
 //! - **A volume has one claim.** `claimRef` is written only over the revision that had none, and once the claim has had the volume, only an
 //!   administrator takes it away.
 //! - **A volume for one writer is listed by one node.** It leaves `status.volumesAttached` of a Node only over a revision in which it is
-//!   not in use, and enters another's after that.
+//!   not in use, and enters another's after that. A replicated one also leaves a node that is lost.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;

@@ -52,6 +52,10 @@ impl Controller for TaintEviction {
         vec![ObjectKey::new(Node::RESOURCE, "", node)]
     }
 
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some(node) = world.get::<Node>(key) else { return plan };

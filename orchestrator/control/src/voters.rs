@@ -21,6 +21,7 @@
 //!   [`Patience::maintenance`]. Who comes back finds the seat taken: nobody who sits well gets up for another.
 //! - Voters are spread over zones, as far as that is possible: when a seat is given, and when all has been well for
 //!   [`Patience::steady`].
+//! - A machine whose disk is failing is as one that shall not vote, and lets another lead at once.
 //! - A leader does not take its own vote: another leads first.
 //!
 //! A council lives as long as a term. A new leader counts anew for how long somebody is away.

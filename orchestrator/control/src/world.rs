@@ -2,7 +2,7 @@
 //!
 //! A world is built by [`World::apply`] from the store's watch stream. The only thing in it that no object says is what the leader
 //! makes of the nodes that it hears ([`World::judgement`]) and of the pods that it measures, and what extenders say.
-//! Every index is exact after every call: it is changed together with the objects. Everything is ordered, so iteration is the same on
+//! Every index is exact after every call: it is changed together with the objects. All that is gone through is ordered, so iteration is the same on
 //! every node.
 //!
 //! # Books
@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{GroupResource, ObjectKey};
 
@@ -258,6 +259,11 @@ impl World {
         self.keyed(self.index.dependents.get(uid))
     }
 
+    /// How many they are.
+    pub(crate) fn dependents_count(&self, uid: &str) -> usize {
+        self.index.dependents.get(uid).map_or(0, BTreeSet::len)
+    }
+
     /// Objects of one kind that name this uid as an owner.
     pub fn dependents_of<T: Typed + 'static>(
         &self,
@@ -269,6 +275,11 @@ impl World {
     /// ReplicaSets or ControllerRevisions of a namespace that no controller manages. Such pods are in [`World::tallies_of`] no controller.
     pub fn unowned<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.unowned.get(&(T::RESOURCE, namespace.to_owned())))
+    }
+
+    /// Workloads of a kind in a namespace that want to roll when a ConfigMap or a Secret changes.
+    pub(crate) fn rolling<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
+        self.keyed(self.index.rolling.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
     /// Services, workloads or PodDisruptionBudgets of a namespace that may select these labels: all that do, and some that do not.
@@ -315,6 +326,17 @@ impl World {
         self.index.tallies.from(&Likeness::first(namespace, ""))
     }
 
+    /// The same for those that may have all of these labels: all that do, and some that do not. It costs what it gives.
+    pub fn tallies_with<'a>(
+        &'a self,
+        namespace: &str,
+        labels: Option<&Labels>,
+    ) -> impl Iterator<Item = (&'a Arc<Likeness>, &'a Tally)> + use<'a> {
+        let marked = labels.and_then(|labels| self.index.tallies.marked(namespace, labels));
+        let all = marked.is_none().then(|| self.tallies(namespace));
+        marked.into_iter().flatten().chain(all.into_iter().flatten())
+    }
+
     /// The same for the pods that the object with this uid manages; for those that nobody does if it is empty.
     pub fn tallies_of<'a>(
         &'a self,
@@ -330,6 +352,16 @@ impl World {
     /// Pods that are on no node, in lines of those that are alike.
     pub fn waiting(&self) -> impl Iterator<Item = (&Arc<Likeness>, &Arc<Spec>, &Line)> {
         self.index.waiting.lines()
+    }
+
+    /// How many they are: each count with the name of their scheduler, and whether they may be tried (0), have gates (1) or fit nowhere (2).
+    pub(crate) fn waiting_counts(&self) -> impl Iterator<Item = (&str, usize, usize)> {
+        self.index.waiting.counts.iter().map(|((name, queue), pods)| (name.as_str(), *queue, *pods))
+    }
+
+    /// When the oldest pod was made that waits for nothing but its turn with the scheduler.
+    pub(crate) fn oldest_untried(&self) -> Option<Timestamp> {
+        self.index.waiting.untried.keys().next().copied()
     }
 
     /// Pods that have finished (`Succeeded`, `Failed`), oldest first.

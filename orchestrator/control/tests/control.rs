@@ -25,6 +25,7 @@ mod control {
     mod profiles;
     mod random;
     mod replicas;
+    mod replicated;
     mod resizes;
     mod roles;
     mod rollout;
@@ -43,6 +44,7 @@ mod support {
     pub mod api;
     pub mod checks;
     pub mod cluster;
+    pub mod mirrors;
     pub mod nodes;
     pub mod objects;
     pub mod pods;

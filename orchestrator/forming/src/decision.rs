@@ -279,6 +279,9 @@ pub enum Refusal {
     /// It does not hear everybody in the set.
     #[error("this machine does not see {0}")]
     Unseen(String),
+    /// The set has a machine that only joins, or lacks the voters' token.
+    #[error("{0} may not be among the first of a cluster")]
+    NoFounder(String),
     /// The set says of a machine what the machine does not say of itself.
     #[error("the set describes {0} wrongly")]
     Described(String),
@@ -337,6 +340,9 @@ pub fn consider(
         };
         if heard.hello.machine != *machine || machine.fingerprint() != *key {
             return Err(Refusal::Described(machine.name.clone()));
+        }
+        if heard.hello.expect == 0 {
+            return Err(Refusal::NoFounder(machine.name.clone()));
         }
     }
     Ok(())

@@ -37,7 +37,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use podium_api::Pipeline;
 use podium_control::Settings;
-use podium_control::driver::{Driver, Input};
+use podium_control::driver::{Backlog, Driver, Input};
 use podium_store::StoreHandle;
 use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::Summary;
@@ -100,6 +100,9 @@ pub trait Surroundings: Send + Sync {
 
     /// What has come of a pass of the scheduler.
     fn scheduled(&self, _attempts: Attempts) {}
+
+    /// What waits for the controllers. Told after every step but that of a beat.
+    fn backlog(&self, _backlog: Backlog) {}
 
     /// An object does not fit its kind, and controllers do not see it.
     fn unreadable(&self, key: &ObjectKey, reason: &str);

@@ -15,6 +15,8 @@ use podium_types::Step;
 
 /// How often it is looked who is there. What an administrator says is done after so long.
 const LOOK: Duration = Duration::from_secs(2);
+/// A look goes through all machines: for each so many, the pause between two is longer by [`LOOK`].
+const MACHINES_A_LOOK: usize = 2_000;
 
 /// What choosing voters takes.
 #[derive(Clone)]
@@ -59,7 +61,8 @@ impl TermSeats {
         if self.next_look(world).is_none_or(|at| now < at) {
             return None;
         }
-        self.next_look = now + LOOK;
+        let longer = u32::try_from(world.nodes().count() / MACHINES_A_LOOK).unwrap_or_default();
+        self.next_look = now + LOOK * (1 + longer);
         if self.under_way.strong_count() > 0 {
             return None;
         }

@@ -1,16 +1,15 @@
 //! One term of leadership: a driver, what it sees, and what it has under way.
 
 use std::collections::BTreeSet;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::{BoxFuture, Fuse, join, join_all, pending};
 use futures::stream::{BoxStream, FuturesUnordered, Peekable};
 use futures::{FutureExt, StreamExt, select_biased};
+use podium_api::seams::let_others_run;
 use podium_api::{Pipeline, Status, User, bootstrap, calls, scaling};
 use podium_control::autoscaler::Summaries;
 use podium_control::driver::{Action, Call, CallResult, Driver, Input, RunId};
@@ -102,6 +101,7 @@ impl<'a> Term<'a> {
     /// Leads until that is over, or until it has to begin anew.
     pub(crate) async fn run(&mut self) {
         self.step(Input::Woken);
+        self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
         loop {
             let happening = self.next().await;
             let is_deaf =
@@ -121,6 +121,7 @@ impl<'a> Term<'a> {
                 }
             };
             let amount = self.step(input);
+            self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
             self.look_at_seats();
             self.surroundings.working(amount).await;
         }
@@ -261,20 +262,6 @@ impl<'a> Term<'a> {
         };
         self.under_way.push(future);
     }
-}
-
-/// Comes back at once, by way of the executor.
-async fn let_others_run() {
-    let mut has_left = false;
-    let leave = |context: &mut Context<'_>| {
-        if has_left {
-            return Poll::Ready(());
-        }
-        has_left = true;
-        context.waker().wake_by_ref();
-        Poll::Pending
-    };
-    poll_fn(leave).await;
 }
 
 /// Makes the calls of one run: each after the one that it names, and those that wait for none together.

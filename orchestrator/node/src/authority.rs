@@ -1,40 +1,51 @@
-//! The cluster's certificate authority: made once, kept in the store outside the object API, used by voters only.
+//! The cluster's certificate authority: kept in the store outside the object API, used by voters only.
 //!
 //! Voters issue certificates from it: for their own API ([`server`]) and for nodes as clients ([`node`]), which are renewed by
 //! themselves ([`renewal`]); for people ([`person`]); and for whoever's request was approved ([`client`]). Its dates, and the beginning
 //! of what it issues, bind nobody: a voter whose clock is wrong must
 //! not make certificates that others refuse.
+//!
+//! It is whatever the store says: one [`root`] that signs, and others that are trusted while one takes the place of another. That is
+//! begun by [`orders`], carried on by [`turns`], and told to nodes as [`published`].
 
 mod client;
 pub(crate) mod front_proxy;
 mod node;
+mod orders;
 mod person;
+mod published;
 pub(crate) mod renewal;
+mod root;
 mod server;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use podium_api::auth;
-use podium_store::{
-    Guard, Operation, Outcome, StoreError, StoreHandle, Transaction, TransactionId, View,
-};
+use podium_api::rotation::Ring;
+use podium_api::seams::{Ids as _, SystemIds};
+use podium_api::{auth, changes};
+use podium_store::{Guard, Operation, StoreError, StoreHandle, Transaction, TransactionId, View};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
+    KeyUsagePurpose, SanType,
 };
 use rustls::crypto::ring::sign::any_ecdsa_type;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
-use serde::{Deserialize, Serialize};
 use time::{Date, Month, OffsetDateTime};
+use tokio::sync::watch;
 
 pub(crate) use client::{CLIENT_LIFE, ClientWish};
 pub(crate) use node::LIFE as NODE_LIFE;
+pub(crate) use orders::{FEATURE, Orders};
+pub(crate) use published::Published;
 pub(crate) use server::{ServerNames, Shown};
+pub(crate) use turns::Turner;
 
+use renewal::Renewal;
+use root::Root;
 use server::Issued;
 
 /// What an authority is for.
@@ -45,21 +56,45 @@ struct Purpose {
     name: &'static str,
 }
 
-const CLUSTER: Purpose = Purpose { key: "/podium/authority", name: "podium-cluster" };
+const CLUSTER: Purpose = Purpose { key: auth::certificate::AUTHORITY, name: "podium-cluster" };
 /// Until the store has a leader.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// An authority as it is kept.
+type Roots = Ring<Root>;
+
 /// The cluster's certificate authority.
 pub(crate) struct Authority {
-    key: KeyPair,
-    certificate_pem: String,
+    purpose: Purpose,
+    roots: watch::Sender<Arc<Roots>>,
 }
 
-/// As it is kept: JSON, whose fields may grow.
-#[derive(Serialize, Deserialize)]
-struct Kept {
-    key: String,
-    certificate: String,
+impl Purpose {
+    fn read(self, view: &View) -> anyhow::Result<Option<Roots>> {
+        let Some(record) = view.get(self.key) else { return Ok(None) };
+        let roots: Roots =
+            serde_json::from_slice(&record.value).context("the cluster's authority")?;
+        roots.signer.key.issuer().context("the key of the cluster's authority")?;
+        Ok(Some(roots))
+    }
+
+    /// Gives a cluster its first root, unless it has one: whoever comes second takes the first's.
+    async fn begin(self, store: &dyn StoreHandle, record: &[u8]) -> Result<(), StoreError> {
+        if store.read().await?.get(self.key).is_none() {
+            let transaction = Transaction {
+                id: TransactionId(SystemIds.random()),
+                guards: vec![Guard::Absent(self.key.into())],
+                operations: vec![Operation::Put {
+                    key: self.key.into(),
+                    value: record.to_vec().into(),
+                }],
+            };
+            store.submit(transaction).await?;
+            // This member has it, too.
+            store.read().await?;
+        }
+        Ok(())
+    }
 }
 
 impl Authority {
@@ -70,11 +105,12 @@ impl Authority {
 
     async fn obtain_for(purpose: Purpose, store: &dyn StoreHandle) -> anyhow::Result<Self> {
         loop {
-            if let Some(authority) = Self::of(purpose, &store.local())? {
-                return Ok(authority);
+            if let Some(roots) = purpose.read(&store.local())? {
+                return Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) });
             }
-            match Self::ensure(purpose, store).await {
-                Ok(authority) => return authority,
+            let first = serde_json::to_vec(&Roots::alone(Root::make(purpose, None)?, None))?;
+            match purpose.begin(store, &first).await {
+                Ok(()) => continue,
                 Err(StoreError::Stopped { reason }) => bail!("the store has stopped: {reason}"),
                 Err(error) => tracing::debug!(%error, "the cluster's authority is not known yet"),
             }
@@ -82,80 +118,49 @@ impl Authority {
         }
     }
 
-    fn of(purpose: Purpose, view: &View) -> anyhow::Result<Option<Self>> {
-        view.get(purpose.key).map(|record| Self::read(&record.value)).transpose()
-    }
-
-    fn read(bytes: &[u8]) -> anyhow::Result<Self> {
-        let kept: Kept = serde_json::from_slice(bytes).context("the cluster's authority")?;
-        let key = KeyPair::from_pem(&kept.key).context("the key of the cluster's authority")?;
-        Ok(Self { key, certificate_pem: kept.certificate })
-    }
-
-    /// There is one for ever: whoever comes second takes the first's.
-    async fn ensure(
-        purpose: Purpose,
-        store: &dyn StoreHandle,
-    ) -> Result<anyhow::Result<Self>, StoreError> {
-        match Self::of(purpose, &store.read().await?) {
-            Ok(None) => {}
-            Ok(Some(authority)) => return Ok(Ok(authority)),
-            Err(error) => return Ok(Err(error)),
-        }
-        let made =
-            Self::make(purpose).and_then(|made| Ok((serde_json::to_vec(&made.kept())?, made)));
-        let (bytes, made) = match made {
-            Ok(made) => made,
-            Err(error) => return Ok(Err(error)),
-        };
-        let mut id = [0; 16];
-        if let Err(error) = getrandom::fill(&mut id) {
-            return Ok(Err(error.into()));
-        }
-        let transaction = Transaction {
-            id: TransactionId(u128::from_le_bytes(id)),
-            guards: vec![Guard::Absent(purpose.key.into())],
-            operations: vec![Operation::Put { key: purpose.key.into(), value: bytes.into() }],
-        };
-        match store.submit(transaction).await? {
-            Outcome::Committed { .. } => Ok(Ok(made)),
-            Outcome::Refused { current: Some(record), .. } => Ok(Self::read(&record.value)),
-            Outcome::Refused { current: None, .. } => Err(StoreError::Timeout),
+    /// Is what the store says from now on.
+    pub(crate) async fn follow(self: Arc<Self>, store: Arc<dyn StoreHandle>) -> ! {
+        loop {
+            let seen = store.local().revision();
+            self.take(&*store);
+            changes::of(&*store, &[self.purpose.key], seen).await;
         }
     }
 
-    fn make(purpose: Purpose) -> anyhow::Result<Self> {
-        let key = KeyPair::generate()?;
-        let mut parameters = CertificateParams::new(Vec::new())?;
-        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        parameters.distinguished_name.push(DnType::CommonName, purpose.name);
-        (parameters.not_before, parameters.not_after) = (beginning()?, never()?);
-        let certificate_pem = parameters.self_signed(&key)?.pem();
-        Ok(Self { key, certificate_pem })
+    /// Is what the store says now, if that can be read.
+    fn take(&self, store: &dyn StoreHandle) {
+        // The store is read under the lock, so that of two callers the later has the later state.
+        self.roots.send_if_modified(|known| match self.purpose.read(&store.local()) {
+            Ok(Some(roots)) if roots != **known => {
+                *known = Arc::new(roots);
+                true
+            }
+            Ok(_) => false,
+            Err(error) => {
+                tracing::error!("the authority stays as it was: {error:#}");
+                false
+            }
+        });
     }
 
-    fn kept(&self) -> Kept {
-        Kept { key: self.key.serialize_pem(), certificate: self.certificate_pem.clone() }
+    /// Done when it is another than at this call.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + '_ {
+        let mut roots = self.roots.subscribe();
+        // The sender is borrowed, so it is there.
+        async move { roots.changed().await.unwrap_or_default() }
     }
 
-    /// The authority's certificate.
-    pub(crate) fn pem(&self) -> &str {
-        &self.certificate_pem
+    fn roots(&self) -> Arc<Roots> {
+        Arc::clone(&self.roots.borrow())
     }
 
-    /// The authority's certificate.
-    pub(crate) fn der(&self) -> anyhow::Result<CertificateDer<'static>> {
-        CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
-            .context("the cluster authority's certificate")
-    }
-
-    fn issuer(&self) -> Result<Issuer<'_, &KeyPair>, rcgen::Error> {
-        Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)
+    /// The certificates of all roots that are trusted; the first signs.
+    pub(crate) fn pem(&self) -> String {
+        bundle(&self.roots())
     }
 
     /// A certificate for a node's API, by which the node is also a client of others.
-    pub(crate) fn issue(&self, names: &ServerNames) -> anyhow::Result<Issued> {
+    fn issue(&self, names: &ServerNames) -> anyhow::Result<Issued> {
         let mut parameters = CertificateParams::new(names.dns()?)?;
         parameters.subject_alt_names.extend(names.addresses().into_iter().map(SanType::IpAddress));
         parameters.distinguished_name = subject(&names.node);
@@ -166,16 +171,29 @@ impl Authority {
 
     /// A new key for this process, and a certificate for it.
     fn with_new_key(&self, mut parameters: CertificateParams) -> anyhow::Result<Issued> {
-        let key = KeyPair::generate()?;
+        let (key, roots) = (KeyPair::generate()?, self.roots());
+        // Clients that know only a root which does not lead on are served by it for as long as it is trusted.
+        let last_of_its_line = roots.others.iter().map(|it| &it.key).find(|it| !it.leads_on());
+        let root = last_of_its_line.unwrap_or(&roots.signer.key);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let now = OffsetDateTime::now_utc();
-        (parameters.not_before, parameters.not_after) = (beginning()?, now + server::LIFE);
-        let certificate = parameters.signed_by(&key, &self.issuer()?)?;
+        let until = OffsetDateTime::now_utc() + server::LIFE;
+        (parameters.not_before, parameters.not_after) = (beginning()?, until + server::GRACE);
+        let mut chain = vec![parameters.signed_by(&key, &root.issuer()?)?.der().clone()];
+        chain.extend(root.lineage()?);
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        let key = any_ecdsa_type(&key)?;
-        let certified = Arc::new(CertifiedKey::new(vec![certificate.der().clone()], key));
-        Ok(Issued { certified, until: parameters.not_after })
+        let certified = Arc::new(CertifiedKey::new(chain, any_ecdsa_type(&key)?));
+        Ok(Issued { certified, until, by: roots })
     }
+
+    /// Whether what it has issued for this process need not be renewed.
+    fn is_fresh(&self, issued: &Issued) -> bool {
+        Arc::ptr_eq(&issued.by, &self.roots())
+            && !Renewal::of(server::LIFE).is_due(issued.until, OffsetDateTime::now_utc())
+    }
+}
+
+fn bundle(roots: &Roots) -> String {
+    roots.entries().map(|it| it.key.certificate.as_str()).collect()
 }
 
 /// As the API's authorizer knows a node.
@@ -198,18 +216,18 @@ fn never() -> anyhow::Result<OffsetDateTime> {
 }
 
 #[cfg(test)]
-mod tests {
-    use podium_store::EphemeralStore;
+impl Authority {
+    /// One that no store has.
+    fn make(purpose: Purpose) -> anyhow::Result<Self> {
+        let roots = Roots::alone(Root::make(purpose, None)?, None);
+        Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) })
+    }
 
-    use super::*;
-
-    #[tokio::test]
-    async fn a_cluster_has_one_authority_for_ever() {
-        let store = EphemeralStore::default();
-        let (one, two) = tokio::join!(Authority::obtain(&store), Authority::obtain(&store));
-        let (one, two) = (one.expect("one"), two.expect("two"));
-        assert_eq!(one.pem(), two.pem());
-        assert_eq!(Authority::obtain(&store).await.expect("three").pem(), one.pem());
-        assert_eq!(store.local().range("/registry/").count(), 0);
+    /// The certificate of the root that signs.
+    pub(crate) fn der(&self) -> anyhow::Result<rustls::pki_types::CertificateDer<'static>> {
+        self.roots().signer.key.der()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,21 +11,24 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
+use podium_control::health::Timings;
 use podium_forming::{ClusterId, Joined, MachineIdentity, Standing};
 use podium_forming::{FormationConfig, Host as _, StandingFiles};
 use podium_peer::{Config as PeerConfig, Pace, Peers, Pinned};
 use podium_store::disk::os::OsDisk;
 use podium_store::{
-    Config as StoreConfig, Member, MemberId, Message, Role, Store, StoreHandle as _, TokioRuntime,
-    Transport, TransportError,
+    Config as StoreConfig, Encryption, Member, MemberId, Message, Role, Store, StoreHandle as _,
+    TokioRuntime, Transport, TransportError,
 };
+use podium_uplink::way::{Direct, Trunks, Way};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::files;
 use crate::form::{Formation, NodeGround, Others};
 use crate::identity::Identity;
-use crate::seat::{self, Seating};
+use crate::seat::Seating;
+use crate::store_key::now_seconds;
 use crate::voters::{self, Voters};
 
 /// Addresses at which other machines were found, in the folder of the identity.
@@ -44,7 +47,12 @@ pub(crate) struct Options {
     pub(crate) expect: u32,
     /// How much slower than usual the machine is.
     pub(crate) factor: u32,
+    /// Whether a blank store is encrypted from its start: the machine has no other version that would have to read it.
+    pub(crate) encrypts: bool,
 }
+
+/// What is done between the end of the store and the end of this program.
+pub(crate) type Farewell = OnceLock<Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>;
 
 impl Options {
     /// The folder of what makes this machine itself.
@@ -67,6 +75,8 @@ pub(crate) struct Meeting {
     pub(crate) token: Vec<u8>,
     /// That of its voters, if this machine has it.
     pub(crate) voter_token: Option<Vec<u8>>,
+    /// The one that it joins by, if it has one.
+    pub(crate) join_token: Option<Vec<u8>>,
     /// Where to listen.
     pub(crate) listen: SocketAddr,
     /// This machine's addresses, as they change.
@@ -89,6 +99,7 @@ pub(crate) struct Opened {
     ground: Arc<NodeGround>,
     way: Arc<Late>,
     options: Options,
+    farewell: Arc<Farewell>,
 }
 
 /// A machine of a cluster.
@@ -107,10 +118,14 @@ pub(crate) struct Cluster {
     pub(crate) voters: Voters,
     /// The other machines.
     pub(crate) peers: Arc<Peers>,
+    /// The way to the voters: a worker has one connection to each.
+    pub(crate) uplink: Arc<dyn Way>,
     /// Answers the other machines.
     pub(crate) former: Arc<Formation>,
     /// The way into the store, and out of it.
     pub(crate) seating: Arc<Seating>,
+    /// For when the store stops by itself.
+    pub(crate) farewell: Arc<Farewell>,
 }
 
 /// The store is opened before the other machines can be spoken to.
@@ -144,7 +159,7 @@ impl Opened {
         // What is left of a seat that this machine has no more would speak up once again.
         let seat = files.read_seat().await?.member.map(MemberId);
         if files.read_joined().await?.is_some() && seat != Some(identity.member) {
-            seat::clear(&disk).await.context("make the store's folder blank")?;
+            podium_store::erase(&disk).await.context("make the store's folder blank")?;
         }
         let way = Arc::new(Late::default());
         let store = open_store(&options, disk, identity.member, way.clone()).await?;
@@ -155,17 +170,26 @@ impl Opened {
             let alone = podium_forming::alone(&*ground, &files, accepted.clone(), me).await?;
             standing = Standing::Member(alone);
         }
-        Ok(Self { identity, folder, files, standing, store, ground, way, options })
+        let farewell = Arc::default();
+        Ok(Self { identity, folder, files, standing, store, ground, way, options, farewell })
     }
 
-    /// Waits until the store has stopped by itself, and gives the reason.
+    /// Waits until the store has stopped by itself and the farewell is said, and gives the reason.
     pub(crate) fn failure(&self) -> BoxFuture<'static, String> {
-        self.store.failure()
+        let (failure, farewell) = (self.store.failure(), Arc::clone(&self.farewell));
+        Box::pin(async move {
+            let reason = failure.await;
+            if let Some(say) = farewell.get() {
+                say().await;
+            }
+            reason
+        })
     }
 
     /// Looks for the other machines, and returns when this one is a member of a cluster.
     pub(crate) async fn meet(self, meeting: Meeting) -> anyhow::Result<Cluster> {
-        let Self { identity, folder, files, standing, store, ground, way, options } = self;
+        let Self { identity, folder, files, standing, store, ground, way, options, farewell } =
+            self;
         let pace = Pace::default().slower(options.factor);
         let time = Arc::clone(&ground);
         let clock: Arc<dyn Fn() -> Duration + Send + Sync> = Arc::new(move || time.now());
@@ -185,6 +209,7 @@ impl Opened {
             key: identity.key.clone(),
             token: meeting.token,
             voter_token: meeting.voter_token,
+            join_token: meeting.join_token,
             listen: meeting.listen,
             addresses: meeting.addresses.borrow().clone(),
             listed: meeting.listed,
@@ -234,8 +259,28 @@ impl Opened {
                 None
             }
         };
-        let files = join_handler;
-        Ok(Cluster { identity, id, store, joined, files, voters, peers, former, seating })
+        let (files, uplink) =
+            (join_handler, uplink(&peers, joined.is_some(), seating.options.factor));
+        Ok(Cluster {
+            identity,
+            id,
+            store,
+            joined,
+            files,
+            voters,
+            peers,
+            uplink,
+            former,
+            seating,
+            farewell,
+        })
+    }
+}
+
+fn uplink(peers: &Arc<Peers>, is_worker: bool, factor: u32) -> Arc<dyn Way> {
+    match is_worker {
+        true => Arc::new(Trunks::new(peers.clone(), Timings::default().scaled(factor).quiet)),
+        false => Arc::new(Direct(peers.clone())),
     }
 }
 
@@ -254,7 +299,9 @@ pub(crate) async fn open_store(
     member: MemberId,
     way: Arc<Late>,
 ) -> anyhow::Result<Arc<Store<TokioRuntime>>> {
-    let mut settings = StoreConfig::new(member);
+    let begins_seconds = options.encrypts.then(now_seconds);
+    let encryption = Some(Encryption { random: Encryption::system_random, begins_seconds });
+    let mut settings = StoreConfig { encryption, ..StoreConfig::new(member) };
     // Alone, nobody else can lead: there is nothing to be patient for. Who was alone once may have met others since.
     if options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty() {
         let factor = options.factor.max(1);

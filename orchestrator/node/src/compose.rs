@@ -1,6 +1,9 @@
 //! Putting a node together, in the order in which its parts need each other.
 
+mod authority;
+mod backup;
 mod balancer;
+mod disk_care;
 mod disks;
 mod filter;
 mod gateway;
@@ -25,7 +28,7 @@ use podium_agent::{Agent, AgentConfig, AgentEnv, ProcessLauncher};
 use podium_api::auth::certificate::AdminKey;
 use podium_api::certifier::Certifier;
 use podium_api::client::SharedClient;
-use podium_api::http::{OpenPath, Server, TlsParts, serve, tls_config};
+use podium_api::http::{OpenPath, Server, serve};
 use podium_api::machines::MachineStreams;
 use podium_api::seams::{Clock, Ids as _, SystemClock, SystemIds};
 use podium_api::streams::PodStreams;
@@ -38,8 +41,9 @@ use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
 use podium_lead::{Leading, Seats};
 use podium_store::{Electorate as _, MemberId, Mirror, Store, StoreHandle, TokioRuntime};
+use podium_uplink::crowd;
+use podium_uplink::names::Names;
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
 
 use crate::authority::{ServerNames, Shown};
 use crate::cluster::{Cluster, Meeting, Opened, Options};
@@ -107,11 +111,14 @@ struct Parts {
     cluster: Cluster,
     /// None on a worker.
     voter: Option<VoterParts>,
-    authority_pem: String,
+    published: watch::Receiver<crate::authority::Published>,
     directory: watch::Receiver<Directory>,
     cut_off: watch::Sender<Option<String>>,
+    /// Once the heart beats, and since when.
+    board: Arc<std::sync::OnceLock<(Arc<Board>, tokio::time::Instant)>>,
     checkup: Arc<Checkup>,
     dataplane: SharedDataplane,
+    disks: Arc<podium_disks::Disks>,
     ranges: Ranges,
     families: watch::Receiver<Families>,
     overlay: OverlayMode,
@@ -135,6 +142,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     let options = Options {
         state: STATE.into(),
         expect: config.cluster.expect,
+        encrypts: crate::store_key::is_the_only_version(&status.slots),
         factor: config.timings.factor.max(1),
     };
     let opened = Opened::open(options).await?;
@@ -171,6 +179,7 @@ async fn enter(
         name: name.clone(),
         token: config.cluster.token.as_bytes().to_vec(),
         voter_token: config.cluster.voter_token.as_ref().map(|it| it.as_bytes().to_vec()),
+        join_token: config.cluster.join_token.as_ref().map(|it| it.as_bytes().to_vec()),
         listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
         addresses: machine.addresses.clone(),
         listed: config.cluster.peers.clone(),
@@ -194,12 +203,12 @@ async fn enter(
         cluster.store.shutdown().await;
         return Ok(());
     };
-    let Membership { state, mirror, client, authority_pem, directory, voter, node_pods } =
-        membership;
+    let Membership { state, mirror, client, published, directory, voter, node_pods } = membership;
     let ranges = Ranges::new(&config, node_pods)?;
     let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
     let parts = Parts {
         families: families::follow(Arc::clone(&state), ranges.ipv4()),
+        disks: disks::open(&config),
         config,
         machine_status,
         machine,
@@ -210,9 +219,10 @@ async fn enter(
         clock,
         cluster,
         voter,
-        authority_pem,
+        published,
         directory,
         cut_off,
+        board: Arc::default(),
         checkup,
         dataplane: Arc::new(Mutex::new(paths::open_dataplane(ranges, &overlay)?)),
         ranges,
@@ -285,21 +295,21 @@ impl Parts {
         let place = (self.ranges.dns, self.ranges.cluster_pods);
         names::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
         // Nobody else sets it.
-        let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay)?);
+        let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay));
         let _ = self.checkup.directory.set(self.directory.clone());
         self.start_netboot();
         let board = self.start_heart(&registered, Arc::clone(&progress));
+        let _ = self.checkup.board.set(Arc::clone(&board));
         let handed_over = self.start_announcer(Arc::clone(&board));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
         let (copies, machine) =
             self.start_recorder(Arc::clone(&os), agent.clone(), images, progress);
         let sessions = Sessions {
-            directory: self.directory.clone(),
+            names: Names::follow(self.directory.clone()),
             voters: self.cluster.voters.clone(),
-            desk: self.voter.as_ref().map(|voter| NodeService {
-                pipeline: voter.pipeline.clone(),
-                members: self.cluster.former.members(),
-                authority: Arc::clone(&voter.authority),
+            desk: self.voter.as_ref().map(|voter| {
+                let members = self.cluster.former.members();
+                NodeService::start(voter.pipeline.clone(), members, voter.authority.clone())
             }),
             board: Arc::clone(&board),
             streams: Arc::clone(&streams),
@@ -354,11 +364,7 @@ impl Parts {
         let leading = Leading {
             store: Arc::clone(&self.state),
             pipeline: voter.pipeline.clone(),
-            settings: Settings {
-                leader: self.name.clone(),
-                root_ca_pem: voter.authority.pem().to_owned(),
-                ..Settings::default()
-            },
+            settings: Settings { leader: self.name.clone(), ..Settings::default() },
             port: API_PORT,
             seats: Some(Seats {
                 electorate: voter.store.clone(),
@@ -370,7 +376,7 @@ impl Parts {
         let aggregator = Arc::clone(&voter.aggregator);
         let metrics = Arc::clone(&voter.metrics);
         let here = Arc::new(Here { servers: self.servers(), board, machines, aggregator, metrics });
-        tokio::spawn(podium_lead::run(leading, here));
+        self.lead(voter, leading, here);
         tokio::spawn(manifests::run(manifests::Maker {
             manifests: self.config.cluster.manifests.clone(),
             pipeline: voter.pipeline.clone(),
@@ -409,12 +415,13 @@ impl Parts {
     fn start_heart(&self, registered: &watch::Sender<bool>, progress: Arc<Progress>) -> Arc<Board> {
         let timings = Timings::default().scaled(self.config.timings.factor);
         let board = Board::new(&self.name, timings, Arc::clone(&self.clock), progress);
+        self.board.get_or_init(|| (Arc::clone(&board), tokio::time::Instant::now()));
         let voters = derived(&self.directory, &self.machine.addresses, |directory, _| {
             let voters = directory.iter().filter(|(_, entry)| entry.voter);
             voters.map(|(name, _)| name.clone()).collect()
         });
         let reach = KnownVoters {
-            peers: Arc::clone(&self.cluster.peers),
+            way: Arc::clone(&self.cluster.uplink),
             directory: self.directory.clone(),
         };
         let heart = Heart {
@@ -425,6 +432,7 @@ impl Parts {
             cut_off: self.cut_off.clone(),
         };
         tokio::spawn(heart.run());
+        tokio::spawn(crowd::follow(Arc::downgrade(&self.cluster.peers), self.directory.clone()));
         board
     }
 
@@ -440,6 +448,7 @@ impl Parts {
         });
         let registries: BTreeMap<_, _> = registries.collect();
         let mut config = podium_images::Config { registries, ..podium_images::Config::default() };
+        config.signatures = crate::images::signatures(&self.config.image_signatures);
         if let Some(own) = &self.config.machine.certificates {
             config.authorities = AUTHORITIES.into();
             std::fs::write(AUTHORITIES, web::authorities(Some(own))).context(AUTHORITIES)?;
@@ -466,6 +475,7 @@ impl Parts {
         )?;
         let neighbourhood = Neighbourhood {
             name: self.name.clone(),
+            client: Arc::clone(&self.client),
             state: Arc::clone(&self.state),
             peers: Arc::clone(&self.cluster.peers),
             directory: self.directory.clone(),
@@ -479,7 +489,10 @@ impl Parts {
             events: Arc::new(Events::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
             network: Arc::new(self.start_filter(network)?),
             images: Arc::new(LocalImages::new(images, neighbourhood)),
-            tokens: Arc::new(PodTokens { client: Arc::clone(&self.client) }),
+            tokens: Arc::new(PodTokens {
+                client: Arc::clone(&self.client),
+                published: self.published.clone(),
+            }),
             certificates: Arc::new(PodCertificates {
                 client: Arc::clone(&self.client),
                 node: self.name.clone(),
@@ -501,7 +514,7 @@ impl Parts {
     fn server_names(&self) -> watch::Receiver<ServerNames> {
         let (node, service, pods) = (self.name.clone(), self.ranges.kubernetes, self.ranges.node);
         derived(&self.directory, &self.machine.addresses, move |directory, own| {
-            let others = || directory.iter().filter(|(name, _)| **name != node);
+            let others = || directory::named(directory).filter(|(name, _)| **name != node);
             let mut machine = own.to_vec();
             machine.push(IpAddr::V4(pods));
             ServerNames {
@@ -539,6 +552,7 @@ impl Parts {
             addresses: self.machine.addresses.clone(),
             overlay: Published::new(&self.overlay),
             os: os.status(),
+            store_key: self.start_rotator(os),
             marks: Marks::of(&self.config.machine),
             in_cloud: self.config.cluster.external_cloud,
             config_stays: self.machine.config_stays.clone(),
@@ -555,13 +569,9 @@ impl Parts {
         let admin = AdminKey(self.config.cluster.admin_key.clone());
         let names = self.with_api_names(self.server_names());
         let shown = Shown::start(Arc::clone(&voter.authority), names)?;
-        let certificate = Arc::new(shown.clone());
-        let authority = voter.authority.der()?;
+        let (roots, own) = (Arc::clone(&voter.authority), shown.clone());
         let token = self.config.cluster.token.as_bytes();
-        let prover =
-            Prover::new(token, voter.authority.pem(), &authority, move || shown.certificate());
-        let parts = TlsParts { authority, certificate, admin: admin.clone() };
-        let acceptor = TlsAcceptor::from(Arc::new(tls_config(parts)?));
+        let prover = Prover::new(token, move || roots.pem(), move || own.certificate());
         let authority = OpenPath {
             path: podium_init::authority::PATH,
             parameter: podium_init::authority::NONCE_PARAMETER,
@@ -569,12 +579,14 @@ impl Parts {
         };
         let pipeline = voter.pipeline.clone().with_beats(board);
         let server = Server::with_open_path(pipeline, streams, Some(authority));
+        let acceptor = self.secure(voter, &server, shown, &admin)?;
         server.recover_by(Arc::new(Recoverer {
             name: self.name.clone(),
             former: Arc::clone(&self.cluster.former),
             store: Arc::clone(&voter.store),
             anew: voter.anew.clone(),
         }));
+        self.start_backups(voter, &server, Arc::clone(&machine));
         server.ask_machines_by(self.machines(machine));
         server.audit_into(AUDIT_FOLDER.into());
         server.observe_by(voter.metrics.clone(), Arc::clone(&self.spans));

@@ -11,7 +11,7 @@
 //! identity key ([`crate::worker`]), which no date ends, and by which an expired credential is renewed as well.
 //!
 //! In the folder, readable by root alone: `node.pem` has the certificate and the key, `authority.pem` by whom the API's
-//! servers are certified, and `kubeconfig` names both.
+//! servers are certified, and `kubeconfig` names both. All is made anew when the authority changes.
 
 mod held;
 
@@ -24,8 +24,8 @@ use rcgen::{CertificateParams, KeyPair};
 use time::OffsetDateTime;
 use tokio::sync::watch;
 
-use crate::authority::NODE_LIFE;
 use crate::authority::renewal::Renewal;
+use crate::authority::{NODE_LIFE, Published};
 use crate::files;
 use crate::worker::{Dial, NoCertificate, certify};
 
@@ -42,13 +42,19 @@ const KUBECONFIG: &str = "kubeconfig";
 pub(crate) struct Pace {
     /// At a certificate that is fine; clocks jump, and looking costs nothing.
     pub(crate) look: Duration,
-    /// After an attempt that failed.
+    /// After an attempt that reached nobody.
     pub(crate) retry: Duration,
+    /// After one that was refused.
+    pub(crate) refused: Duration,
 }
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { look: Duration::from_secs(60), retry: Duration::from_secs(5) }
+        Self {
+            look: Duration::from_secs(10),
+            retry: Duration::from_secs(5),
+            refused: Duration::from_secs(60),
+        }
     }
 }
 
@@ -56,7 +62,7 @@ impl Default for Pace {
 pub(crate) struct Keeper {
     folder: PathBuf,
     node: String,
-    authority_pem: String,
+    published: watch::Receiver<Published>,
     dial: Arc<dyn Dial>,
     now: Box<dyn Fn() -> OffsetDateTime + Send + Sync>,
     pace: Pace,
@@ -84,13 +90,13 @@ impl Keeper {
     pub(crate) fn new(
         identity: &Path,
         node: &str,
-        authority_pem: &str,
+        published: watch::Receiver<Published>,
         dial: Arc<dyn Dial>,
     ) -> Self {
         Self {
             folder: identity.join(FOLDER),
             node: node.to_owned(),
-            authority_pem: authority_pem.to_owned(),
+            published,
             dial,
             now: Box::new(OffsetDateTime::now_utc),
             pace: Pace::default(),
@@ -100,18 +106,25 @@ impl Keeper {
     /// Keeps it for ever; `held` has the end of the certificate that is on the disk.
     pub(crate) async fn run(self, held: watch::Sender<Option<OffsetDateTime>>) -> ! {
         let renewal = Renewal::of(NODE_LIFE);
+        let mut published = self.published.clone();
+        published.mark_unchanged();
         let mut until = self.read().map(|held| held.until);
-        let mut issued: Option<Instant> = None;
+        // When one came that has looked wrong ever since, by both clocks.
+        let mut issued: Option<(Instant, OffsetDateTime)> = None;
         loop {
             held.send_if_modified(|known| std::mem::replace(known, until) != until);
-            let age = issued.map(|issued| issued.elapsed());
-            let due = until.is_none_or(|until| renewal.is_due_of_another(until, (self.now)(), age));
+            let now = (self.now)();
+            // By a clock that has been set since, it may be wrong for another reason: it is over.
+            issued = issued.filter(|(_, then)| (now - *then).abs() < time::Duration::DAY);
+            issued = issued.filter(|_| until.is_some_and(|until| renewal.is_due(until, now)));
+            let age = issued.map(|(issued, _)| issued.elapsed());
+            let due = until.is_none_or(|until| renewal.is_due_of_another(until, now, age));
             let wait = match due {
                 false => self.pace.look,
                 true => match self.renew().await {
                     Ok(new) => {
                         tracing::info!(until = %new.until.date(), "this node has a new certificate");
-                        (until, issued) = (Some(new.until), Some(Instant::now()));
+                        (until, issued) = (Some(new.until), Some((Instant::now(), (self.now)())));
                         continue;
                     }
                     Err(error @ NoCredential::Certificate(NoCertificate::Unreachable(_))) => {
@@ -121,21 +134,28 @@ impl Keeper {
                     Err(error) => {
                         let error = anyhow::Error::from(error);
                         tracing::warn!("this node's certificate is not renewed: {error:#}");
-                        self.pace.look
+                        self.pace.refused
                     }
                 },
             };
-            tokio::time::sleep(wait).await;
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {}
+                Ok(()) = published.changed() => until = self.read().map(|held| held.until),
+            }
         }
     }
 
-    /// What is on the disk, if it is a credential of this node.
+    /// What is on the disk, if it is a credential of this node by the authority as it is now.
     pub(crate) fn read(&self) -> Option<Held> {
+        let authority_pem = self.published.borrow().authority_pem.clone();
+        if files::read(&self.folder.join(AUTHORITY)).ok()?? != authority_pem.as_bytes() {
+            return None;
+        }
         let path = self.folder.join(PAIR);
         let read = files::read(&path).map_err(|error| error.to_string());
         let held = read.and_then(|bytes| {
             let pem = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-            let held = pem.map(|pem| Held::parse(&pem, &self.node, &self.authority_pem));
+            let held = pem.map(|pem| Held::parse(&pem, &self.node, &authority_pem));
             held.transpose().map_err(|error| error.to_string())
         });
         held.unwrap_or_else(|error| {
@@ -151,11 +171,12 @@ impl Keeper {
         let request = request.map_err(NoCredential::Key)?.der().to_vec();
         let certificate = certify(&*self.dial, request).await?;
         let pem = format!("{}\n{}", certificate.trim_end(), key.serialize_pem());
-        let held = Held::parse(&pem, &self.node, &self.authority_pem)?;
+        let authority_pem = self.published.borrow().authority_pem.clone();
+        let held = Held::parse(&pem, &self.node, &authority_pem)?;
         std::fs::create_dir_all(&self.folder)
             .map_err(|source| NoCredential::Write { path: self.folder.clone(), source })?;
         let kubeconfig = held::kubeconfig(&self.node);
-        let rest = [(AUTHORITY, self.authority_pem.as_str()), (KUBECONFIG, kubeconfig.as_str())];
+        let rest = [(AUTHORITY, authority_pem.as_str()), (KUBECONFIG, kubeconfig.as_str())];
         for (file, contents) in rest.into_iter().chain([(PAIR, pem.as_str())]) {
             let path = self.folder.join(file);
             files::replace(&path, contents.as_bytes())

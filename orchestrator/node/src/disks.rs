@@ -6,11 +6,14 @@
 //!            └────────────────────┴──► Machine.status.room
 //! ```
 //!
+//! Volumes with copies on several nodes have records and loops of their own: [`replicated`].
+//!
 //! Deliberately elsewhere: what is to be made for whom (`podium_control::disks`), and how (`podium_disks`).
 
 mod keeper;
 mod local;
 mod nfs;
+mod replicated;
 mod room;
 
 use std::path::Path;
@@ -22,6 +25,7 @@ use podium_init::protocol::{Client, Request, SOCKET};
 pub(crate) use keeper::Keeper;
 pub(crate) use local::LocalDriver;
 pub(crate) use nfs::NfsDriver;
+pub(crate) use replicated::{Absence, ReplicatedDriver, Replicator};
 
 /// The files of volumes on STATE, and the mounts of all.
 pub(crate) const FOLDER: &str = "/var/lib/podium/volumes";

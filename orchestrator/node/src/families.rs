@@ -1,6 +1,6 @@
 //! The cluster's ranges of addresses in both families, as they are while it runs.
 //!
-//! IPv4 is the config's. IPv6 comes with a ServiceCIDR that says which addresses pods get, and never goes; each node's part and each
+//! IPv4 is the config's, until a PodNetwork gives pods more. IPv6 comes with a ServiceCIDR that says which addresses pods get, and never goes; each node's part and each
 //! pod's address in it is the twin of that in IPv4, so nothing has to be given out or written down for it.
 
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use podium_link::Cidr;
 use podium_store::{StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr;
+use podium_types::kinds::podium::pod_network;
 use podium_types::{ObjectKey, cidr};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -26,12 +27,18 @@ pub(crate) struct Families {
 }
 
 impl Families {
-    /// Whether they have each family that the cluster has in this view.
+    /// Whether they have each family that the cluster has in this view, and all its pods' addresses.
     pub(crate) fn have_all_of(&self, view: &View) -> bool {
-        match self.node_pods[..] {
+        let has_families = match self.node_pods[..] {
             [ipv4] => ipv6(view, ipv4).is_none(),
             _ => true,
-        }
+        };
+        has_families && self.cluster_pods.first().is_none_or(|it| network(view, *it) == *it)
+    }
+
+    fn seen(ipv4: FamilyConfig, view: &View) -> Self {
+        let cluster_pods = network(view, ipv4.cluster_pods);
+        Self::of(FamilyConfig { cluster_pods, ..ipv4 }, &objects(view))
     }
 
     fn of(ipv4: FamilyConfig, objects: &[Value]) -> Self {
@@ -50,16 +57,27 @@ impl Families {
 
 /// The receiver has the ranges that there are now, and then every change.
 pub(crate) fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receiver<Families> {
-    let (sender, receiver) = watch::channel(Families::of(ipv4, &objects(&store.local())));
-    let mut follower = Follower::new(Arc::clone(&store), prefix());
+    let (sender, receiver) = watch::channel(Families::seen(ipv4, &store.local()));
+    let mut ranges = Follower::new(Arc::clone(&store), prefix());
+    let mut networks =
+        Follower::new(Arc::clone(&store), ObjectKey::prefix(&resources::POD_NETWORKS, None));
     tokio::spawn(async move {
         while !sender.is_closed() {
-            follower.next().await;
-            let now = Families::of(ipv4, &objects(&store.local()));
+            tokio::select! {
+                _ = ranges.next() => {}
+                _ = networks.next() => {}
+            }
+            let now = Families::seen(ipv4, &store.local());
             sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
         }
     });
     receiver
+}
+
+/// All pod addresses in IPv4, in a cluster that is known to have these. For who must not be behind the store.
+pub(crate) fn network(view: &View, known: Cidr) -> Cidr {
+    let stored = view.get(&pod_network::key().storage_key()).map(|record| &record.value[..]);
+    as_link(pod_network::in_force(cidr::Cidr::new(known.address, known.prefix_length), stored))
 }
 
 /// What IPv6 is to the node that has this part of the pod addresses in IPv4, if the cluster has it. For who must not be behind the

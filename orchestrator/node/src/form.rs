@@ -15,7 +15,7 @@ use podium_forming::{
     self, ClusterId, Fingerprint, FormError, FormationConfig, Greetings, Hello, Hellos, Host,
     Joined, MachineIdentity, MemberList, MemberSet, OtherMachines, Place, Quorum, Standing,
 };
-use podium_peer::{Peers, Pinned, Protocol, Services, Session};
+use podium_peer::{Applicant, Peers, Pinned, Protocol, Services, Session};
 use podium_store::{
     Member, MemberId, Message, Status, Store, StoreError, StoreHandle as _, TokioRuntime,
 };
@@ -39,11 +39,7 @@ pub(crate) trait NodeSessions: Send + Sync {
 /// Takes machines into the cluster.
 pub(crate) trait JoinHandler: Send + Sync {
     /// Takes in this machine, whose key was proven; the error says why it does not.
-    fn join(
-        &self,
-        machine: MachineIdentity,
-        may_vote: bool,
-    ) -> BoxFuture<'_, Result<Joined, String>>;
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>>;
 }
 
 /// What a node stands on.
@@ -359,14 +355,10 @@ impl Services for Formation {
         Box::pin(self.former.narrow(only))
     }
 
-    fn join(
-        &self,
-        machine: MachineIdentity,
-        may_vote: bool,
-    ) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
         Box::pin(async move {
             match self.join_handler.get() {
-                Some(join_handler) => join_handler.join(machine, may_vote).await,
+                Some(join_handler) => join_handler.join(applicant).await,
                 None => Err("this machine gives no places; ask a voter".to_owned()),
             }
         })
@@ -383,7 +375,12 @@ impl Services for Formation {
     }
 
     fn knows(&self, key: &[u8]) -> bool {
-        self.sessions.get().is_some_and(|sessions| sessions.knows(key))
+        // Voters have to meet before there is a state to tell who else belongs.
+        self.voters.has(key) || self.sessions.get().is_some_and(|sessions| sessions.knows(key))
+    }
+
+    fn votes(&self, key: Fingerprint) -> bool {
+        self.voters.keys().iter().any(|voter| Fingerprint::of(voter) == key)
     }
 
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {

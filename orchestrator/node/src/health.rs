@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use crate::authority::Published;
 use crate::directory::Directory;
 use crate::withdrawal::Progress;
 use crate::worker::NO_VOTER;
@@ -84,6 +85,8 @@ pub(crate) struct Checkup {
     pub(crate) parts: OnceLock<Parts>,
     /// The cluster's machines, from then on.
     pub(crate) directory: OnceLock<watch::Receiver<Directory>>,
+    /// Whom this node hears, likewise.
+    pub(crate) board: OnceLock<Arc<crate::heartbeat::Board>>,
 }
 
 /// The parts of a node, for who looks at them.
@@ -108,7 +111,7 @@ pub(crate) struct Parts {
 
 /// The API at this machine's own address.
 pub(crate) struct ApiDoor {
-    connector: TlsConnector,
+    published: watch::Receiver<Published>,
     addresses: watch::Receiver<Vec<IpAddr>>,
     port: u16,
 }
@@ -206,27 +209,33 @@ pub(crate) fn is_ready(view: &View, name: &str) -> bool {
 }
 
 impl ApiDoor {
-    /// Its servers' certificates are by this authority.
+    /// Its servers' certificates are by the authority that is published.
     pub(crate) fn new(
-        authority_pem: &str,
+        published: watch::Receiver<Published>,
         addresses: watch::Receiver<Vec<IpAddr>>,
         port: u16,
-    ) -> anyhow::Result<Self> {
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(authority_pem.as_bytes())?)?;
+    ) -> Self {
+        Self { published, addresses, port }
+    }
+
+    fn connector(&self) -> Result<TlsConnector, rustls::Error> {
+        let (mut roots, published) = (RootCertStore::empty(), self.published.borrow());
+        let all = CertificateDer::pem_slice_iter(published.authority_pem.as_bytes());
+        roots.add_parsable_certificates(all.flatten());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { connector: TlsConnector::from(Arc::new(config)), addresses, port })
+        Ok(TlsConnector::from(Arc::new(config)))
     }
 
     async fn answers(&self) -> io::Result<bool> {
         let Some(address) = self.addresses.borrow().first().copied() else { return Ok(false) };
         let stream = TcpStream::connect((address, self.port)).await?;
         let name = ServerName::try_from(API_NAME).map_err(io::Error::other)?;
-        let mut stream = self.connector.connect(name, stream).await?;
+        let connector = self.connector().map_err(io::Error::other)?;
+        let mut stream = connector.connect(name, stream).await?;
         let request =
             format!("GET /readyz HTTP/1.1\r\nHost: {API_NAME}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
@@ -415,7 +424,11 @@ mod tests {
         });
         let addresses = watch::channel(vec![own]).1;
         let door = |authority: &Authority| {
-            ApiDoor::new(authority.pem(), addresses.clone(), port).expect("a door")
+            ApiDoor::new(
+                watch::channel(Published::at_first(&authority.pem())).1,
+                addresses.clone(),
+                port,
+            )
         };
         let api = door(&authority);
         assert!(api.answers().await.expect("an answer"));

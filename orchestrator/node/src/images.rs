@@ -10,8 +10,9 @@ use podium_api::client::SharedClient;
 use podium_api::seams::Clock;
 use podium_images::{
     Collector, ContainerImage, Credential, Images, Platform, PullError, Reference, Shortage,
-    StoreError, Thresholds,
+    SignatureRule, StoreError, Thresholds,
 };
+use podium_init::config::ImageSignatures;
 use podium_types::Severity;
 use serde_json::Value;
 
@@ -40,8 +41,14 @@ impl ImageStore for LocalImages {
     fn get<'a>(
         &'a self,
         reference: &'a str,
+        credentials: &'a [String],
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
-        Box::pin(async move { Ok(self.images.get(&parse(reference)?).map(pulled)) })
+        Box::pin(async move {
+            let reference = parse(reference)?;
+            let found = self.images.usable(&reference, &logins(credentials, &reference)).await;
+            let failed = |error| ImageError::Failed(format!("{:#}", anyhow::Error::from(error)));
+            Ok(found.map_err(failed)?.map(pulled))
+        })
     }
 
     fn pull<'a>(
@@ -51,10 +58,7 @@ impl ImageStore for LocalImages {
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>> {
         Box::pin(async move {
             let reference = parse(reference)?;
-            let found: Vec<Credential> = credentials
-                .iter()
-                .filter_map(|document| credential(document, reference.host()))
-                .collect();
+            let found = logins(credentials, &reference);
             let attempts =
                 if found.is_empty() { vec![None] } else { found.iter().map(Some).collect() };
             let mut last: Option<PullError> = None;
@@ -63,7 +67,7 @@ impl ImageStore for LocalImages {
                 let image = if attempt.is_some() {
                     self.images.pull(&reference, &Platform::host(), attempt).await
                 } else {
-                    let neighbours = self.neighbourhood.having(&reference);
+                    let neighbours = self.neighbourhood.having(&reference).await;
                     self.images.pull_among(&reference, &Platform::host(), &neighbours).await
                 };
                 match image {
@@ -75,6 +79,10 @@ impl ImageStore for LocalImages {
                 last.map_or_else(String::new, |error| format!("{:#}", anyhow::Error::from(error)));
             Err(ImageError::Failed(why))
         })
+    }
+
+    fn stop_signal(&self, reference: &str) -> Option<String> {
+        pulled(self.images.get(&parse(reference).ok()?)?).stop_signal
     }
 
     fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>> {
@@ -171,6 +179,17 @@ fn pulled(image: ContainerImage) -> PulledImage {
         layers: image.layers,
         size_bytes: image.size_bytes,
     }
+}
+
+/// The config's rules, for the images.
+pub(crate) fn signatures(rules: &[ImageSignatures]) -> Vec<SignatureRule> {
+    let rules = rules.iter().cloned();
+    rules.map(|ImageSignatures { images, keys }| SignatureRule { images, keys }).collect()
+}
+
+/// What a pod's documents have for an image's registry.
+fn logins(documents: &[String], image: &Reference) -> Vec<Credential> {
+    documents.iter().filter_map(|document| credential(document, image.host())).collect()
 }
 
 /// The entry for a registry in a `.dockerconfigjson` document: `auths.<host>`, with `username` and `password`, or both in

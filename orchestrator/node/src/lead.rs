@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{BoxStream, StreamExt as _};
 use podium_api::http::Aggregator;
 use podium_api::machines::MachineStreams;
-use podium_control::driver::{Driver, Input};
+use podium_control::driver::{Backlog, Driver, Input};
 use podium_control::health::Health;
 use podium_lead::{Attempts, Surroundings};
 use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{Now, ObjectKey};
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::heartbeat::Board;
@@ -61,18 +60,7 @@ impl Surroundings for Here {
     }
 
     fn told(&self) -> BoxStream<'static, Input> {
-        let beats = self.board.subscribe();
-        stream::unfold(beats, |mut beats| async move {
-            loop {
-                match beats.recv().await {
-                    Ok(beat) => return Some((Input::Heard(beat), beats)),
-                    // Those that come next say the same.
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return None,
-                }
-            }
-        })
-        .boxed()
+        self.board.told().map(Input::Heard).boxed()
     }
 
     fn measure(&self, node: &str) -> BoxFuture<'static, Option<Summary>> {
@@ -92,6 +80,10 @@ impl Surroundings for Here {
 
     fn scheduled(&self, attempts: Attempts) {
         self.metrics.scheduled(attempts);
+    }
+
+    fn backlog(&self, backlog: Backlog) {
+        self.metrics.backlog(backlog);
     }
 
     fn unreadable(&self, key: &ObjectKey, reason: &str) {

@@ -20,6 +20,7 @@ use podium_api::Status;
 use podium_api::machines::{
     BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
 };
+use podium_api::streams::Connection;
 use podium_peer::{Peers, Protocol};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::{Depth, Summary};
@@ -126,6 +127,15 @@ impl MachineStreams for Machines {
                 return self.local.order(machine, order).await;
             }
             remote::machine_order(self.open(machine).await?, machine, order).await
+        })
+    }
+
+    fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.backups(machine).await;
+            }
+            remote::machine_backups(self.open(machine).await?, machine).await
         })
     }
 

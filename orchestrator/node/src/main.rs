@@ -14,9 +14,11 @@
 //!    └─ watch ─► follow ─┬─► services: the data path and the cluster's names
 //!                        ├─► overlay: the way to other nodes' pods
 //!                        └─► workload: this node's pods ─► agent ─► shims
+//!  store_key ── when the store's files get a new key
 //!  symptoms ── what is wrong with this machine, as conditions of its Node: clock, disk, MTU, drivers…
 //!  last_words ── what this machine says, to two others ── machines: all of it, for the API
 //!  metrics ── pages for Prometheus; export ── logs and spans, to who wants them
+//!  backup ── state and volumes, sealed, to a bucket, a file and the workers; and back
 //!  netboot ── the image for blank machines, and the cluster's secrets for those that are approved
 //! ```
 //!
@@ -27,13 +29,14 @@
 //! Crash-only: this process may be killed at any instruction. What it needs again is in the store, in STATE, in the shims
 //! and in the kernel; PID 1 starts it anew.
 
+mod addresses;
 mod announce;
 mod authority;
+mod backup;
 mod claims;
 mod cluster;
 mod compose;
 mod credential;
-mod directory;
 mod disks;
 mod enroller;
 mod enrolment;
@@ -41,13 +44,11 @@ mod export;
 mod families;
 mod files;
 mod filter;
-mod follow;
 mod form;
 mod gateway;
 #[cfg(test)]
 mod golden;
 mod health;
-mod heartbeat;
 mod identity;
 mod images;
 mod init_events;
@@ -75,12 +76,11 @@ mod sessions;
 mod shipped;
 mod signer;
 mod sinks;
+mod store_key;
 mod streams;
 mod symptoms;
 mod tokens;
-mod voters;
 mod web;
-mod withdrawal;
 mod worker;
 mod workload;
 
@@ -88,6 +88,7 @@ use std::process::ExitCode;
 
 use podium_init::log_filter::{ENVIRONMENT_VARIABLE, KERNEL_PARAMETER};
 use podium_init::recorder::kmsg::Voice;
+use podium_uplink::{directory, follow, heartbeat, voters, withdrawal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::writer::MakeWriterExt as _;

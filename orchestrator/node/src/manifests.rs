@@ -36,6 +36,8 @@ const MARK: &str = "/podium/manifests";
 /// The same for [`standard`], which clusters that are older than it get too. A mark and a slash stand before the keys of those that
 /// are not made yet.
 const STANDARD: &str = "/podium/standard-disks";
+/// The same for the class `replicated`, which came later still.
+const REPLICATED: &str = "/podium/standard-replicated";
 /// Until the next attempt: objects wait for a namespace or an account that is being made, for milliseconds as a rule.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
@@ -99,7 +101,8 @@ impl Maker {
     /// Tries all that are not made yet; gives how many are left.
     async fn rounds(&self, attempt: u32) -> Result<usize, StoreError> {
         let standard = self.round_of(STANDARD, attempt).await?;
-        Ok(standard + self.round_of(MARK, attempt).await?)
+        let replicated = self.round_of(REPLICATED, attempt).await?;
+        Ok(standard + replicated + self.round_of(MARK, attempt).await?)
     }
 
     async fn round_of(&self, mark: &str, attempt: u32) -> Result<usize, StoreError> {
@@ -129,7 +132,11 @@ impl Maker {
             tracing::error!(reason, "the config's manifests cannot be read");
             Vec::new()
         });
-        let documents = if mark == STANDARD { standard::documents(&documents) } else { documents };
+        let documents = match mark {
+            STANDARD => standard::documents(&documents),
+            REPLICATED => standard::replicated(&documents),
+            _ => documents,
+        };
         let count = documents.len();
         let put =
             |key: String, value: Vec<u8>| Operation::Put { key: key.into(), value: value.into() };

@@ -4,6 +4,7 @@
 
 #[cfg(test)]
 mod tests;
+mod volumes;
 pub(crate) mod voter;
 
 use std::io;

@@ -23,6 +23,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use self::catalogue::Catalogue;
+use crate::families;
 use crate::follow::{Follower, Id, take};
 
 const DOMAIN: &str = "cluster.local";
@@ -53,6 +54,7 @@ async fn keep(
     let mut services = follow(resources::SERVICES);
     let mut slices = follow(resources::ENDPOINT_SLICES);
     let mut ranges = follow(resources::SERVICE_CIDRS);
+    let mut networks_of_pods = follow(resources::POD_NETWORKS);
     let mut stubs = follow(resources::STUB_DOMAINS);
     let (mut catalogue, mut known_ranges, mut known_stubs) =
         (Catalogue::default(), BTreeMap::new(), BTreeMap::new());
@@ -64,8 +66,10 @@ async fn keep(
             news = slices.next() => rename(&catalogue.take_slices(&news), &catalogue, &names),
             news = ranges.next() => {
                 take(&mut known_ranges, &news, |it: Value| networks(&it));
-                let all = known_ranges.values().flatten().chain([&pods]);
-                names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
+                claim_ranges(&known_ranges, families::network(&store.local(), pods), &names);
+            }
+            _ = networks_of_pods.next() => {
+                claim_ranges(&known_ranges, families::network(&store.local(), pods), &names);
             }
             news = stubs.next() => {
                 take(&mut known_stubs, &news, |it: Value| stub_domain::nameservers(&it));
@@ -88,6 +92,12 @@ async fn keep(
             is_whole = true;
         }
     }
+}
+
+/// Addresses of these are asked of nobody else.
+fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &Names) {
+    let all = known.values().flatten().chain([&pods]);
+    names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
 }
 
 fn rename(touched: &BTreeSet<Id>, catalogue: &Catalogue, names: &Names) {

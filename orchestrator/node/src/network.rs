@@ -18,6 +18,8 @@ use podium_agent::{BoxFuture, NetworkError, PodNetwork, PodRef};
 use podium_dataplane::{Dataplane, FamilyConfig, PodLink, link_name};
 use podium_link::Cidr;
 use podium_store::StoreHandle;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
 use serde::{Deserialize, Serialize};
 
 use crate::withdrawal::{self, Progress};
@@ -245,7 +247,8 @@ impl PodNetwork for Network {
     }
 
     fn withdrawn<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, ()> {
-        Box::pin(withdrawal::withdrawn(Arc::clone(&self.store), &self.progress, pod))
+        let key = ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone());
+        Box::pin(withdrawal::withdrawn(Arc::clone(&self.store), &self.progress, key, &pod.uid))
     }
 }
 

@@ -35,6 +35,7 @@ use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
 use podium_init::protocol::SlotsStatus;
 use podium_init::slots::{Partition, SlotsError};
 use podium_peer::frame::FrameError;
+use podium_store::{FeatureLevel, Store, TokioRuntime};
 use podium_types::kind::resources;
 use podium_types::{Machine, ObjectKey, OsImage, OsOrder, OsRefusal, OsSlot, OsStatus};
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -49,11 +50,12 @@ use announce::announce;
 use checks::{Facts, of_image, of_order, refusal, room};
 use order::{Act, Here};
 use receive::{Expected, NotTaken, receive};
-use shelf::{Known, Shelf};
+use shelf::Known;
 use tried::Tried;
 
 pub(crate) use fetch::Sources;
 pub(crate) use receive::Body;
+pub(crate) use shelf::Shelf;
 
 /// Where an image waits for its checks: in memory.
 const WAITING: &str = "/run/podium/os";
@@ -84,6 +86,8 @@ pub(crate) struct Parts {
     pub(crate) keys: Vec<[u8; 32]>,
     /// The lowest level of programs that read this machine's config.
     pub(crate) config: u32,
+    /// Its own copy of the store, if it has one.
+    pub(crate) member: Option<Arc<Store<TokioRuntime>>>,
     /// On STATE: where the order is noted that was booted last.
     pub(crate) note: PathBuf,
 }
@@ -167,6 +171,11 @@ impl Os {
     /// For `Machine.status.os`.
     pub(crate) fn status(&self) -> watch::Receiver<OsStatus> {
         self.status.subscribe()
+    }
+
+    /// What is in the slots.
+    pub(crate) fn shelf(&self) -> watch::Receiver<Shelf> {
+        self.shelf.subscribe()
     }
 
     /// Does what the order of this machine says; never returns. Begins when the machine is `registered`: to read the slots is work that
@@ -321,13 +330,20 @@ impl Os {
             slots: self.parts.slots.borrow().clone(),
             keys: self.parts.keys.clone(),
             config: self.parts.config,
-            store: self.parts.sources.state.status().feature_level.0,
+            store: self.store_level().0,
             drivers,
             slot_bytes: shelf.free_bytes,
             memory_bytes,
             fallback: shelf.unfit.map_or(Ok(()), Err),
             voters: if goes_down { self.voters() } else { Vec::new() },
         }
+    }
+
+    /// What a version has to know that is to read the state here.
+    fn store_level(&self) -> FeatureLevel {
+        let has_key = self.parts.member.as_ref().is_some_and(|store| store.key().is_some());
+        let own = if has_key { FeatureLevel::ENCRYPTED } else { FeatureLevel::FIRST };
+        own.max(self.parts.sources.state.status().feature_level)
     }
 
     /// All who vote in the store, and whether each serves.

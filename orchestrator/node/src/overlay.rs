@@ -27,6 +27,7 @@ use anyhow::{Context as _, anyhow};
 use podium_dataplane::FamilyConfig;
 use podium_dataplane::overlay::{Overlay, OverlayConfig, OverlayMode, PrivateKey};
 use podium_init::config::Overlay as Wanted;
+use podium_link::Cidr;
 use podium_link::netlink::LinkWatch;
 use podium_store::{Revision, Role, StoreError, StoreHandle};
 use podium_types::ObjectKey;
@@ -142,19 +143,23 @@ pub(crate) async fn run(mut following: Following) -> ! {
     let mut complaint = "it is not programmed yet".to_owned();
     let mut refusals = 0;
     loop {
-        tokio::select! {
+        let mut has_other_links = false;
+        let is_news = tokio::select! {
             news = machines.next() => {
                 has_machines = true;
-                peers.machines(&news);
+                peers.machines(&news)
             }
             news = nodes.next() => {
                 has_nodes = true;
-                peers.nodes(&news);
+                peers.nodes(&news)
             }
-            Ok(()) = following.addresses.changed() => {}
-            Ok(()) = following.families.changed() => {}
-            () = changed(&mut links) => {}
-            () = tokio::time::sleep(RETRY), if refusals > 0 => {}
+            Ok(()) = following.addresses.changed() => true,
+            Ok(()) = following.families.changed() => true,
+            () = changed(&mut links, &mut has_other_links) => true,
+            () = tokio::time::sleep(RETRY), if refusals > 0 => true,
+        };
+        if !is_news && !has_other_links && refusals == 0 {
+            continue;
         }
         let addresses = following.addresses.borrow_and_update().clone();
         let (true, true, Some(&own)) = (has_machines, has_nodes, addresses.first()) else {
@@ -162,10 +167,14 @@ pub(crate) async fn run(mut following: Following) -> ! {
         };
         // What has come of both kinds is in the table.
         let revision = machines.progress().min(nodes.progress());
-        let ipv6 = families::ipv6(&following.store.local(), following.config.node_pods);
+        let view = following.store.local();
+        let ipv6 = families::ipv6(&view, following.config.node_pods);
+        let network = families::network(&view, following.config.cluster_pods);
+        drop(view);
+        peers.cluster_pods = network;
         let mut table = peers.table(&addresses, ipv6.map(|it| it.cluster_pods));
         following.machines.set_detours(std::mem::take(&mut table.detours));
-        let programmed = program(&overlay, &following.dataplane, (own, ipv6), table).await;
+        let programmed = program(&overlay, &following.dataplane, (own, network, ipv6), table).await;
         following.works.send_replace(programmed.is_ok());
         let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
         refusals = if found.is_empty() { 0 } else { refusals + 1 };
@@ -232,9 +241,11 @@ pub(crate) async fn caught_up(store: &dyn StoreHandle) {
     }
 }
 
-async fn changed(links: &mut watch::Receiver<()>) {
+/// Done when links have changed and are at rest again. `has_changed` is for who does not wait for that.
+async fn changed(links: &mut watch::Receiver<()>, has_changed: &mut bool) {
     match links.changed().await {
         Ok(()) => {
+            *has_changed = true;
             tokio::time::sleep(SETTLE).await;
             links.borrow_and_update();
         }
@@ -247,7 +258,7 @@ async fn changed(links: &mut watch::Receiver<()>) {
 async fn program(
     overlay: &Shared,
     dataplane: &SharedDataplane,
-    (own, ipv6): (IpAddr, Option<FamilyConfig>),
+    (own, network, ipv6): (IpAddr, Cidr, Option<FamilyConfig>),
     table: Table,
 ) -> anyhow::Result<String> {
     let (overlay, dataplane) = (Arc::clone(overlay), Arc::clone(dataplane));
@@ -260,6 +271,9 @@ async fn program(
             problems.extend(added.err().map(|error| format!("IPv6: {:#}", anyhow!(error))));
             overlay.add_ipv6(ipv6.cluster_pods);
         }
+        // Before there is a way to a pod, what goes there is not masqueraded.
+        dataplane.lock().unwrap_or_else(PoisonError::into_inner).apply_network(network)?;
+        overlay.set_network(network);
         overlay.set_underlay(table.underlay);
         let applied = overlay.apply(own, &table.peers).map_err(anyhow::Error::from)?;
         problems.extend(applied.refused.into_iter().map(|it| format!("{:#}", anyhow!(it))));

@@ -5,28 +5,26 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use podium_init::authority;
 use ring::{digest, hmac};
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
 /// What an answer is made from.
 pub(crate) struct Prover {
     key: hmac::Key,
-    authority_pem: String,
-    authority_digest: [u8; 32],
+    authority_pem: Box<dyn Fn() -> String + Send + Sync>,
     server: Box<dyn Fn() -> CertificateDer<'static> + Send + Sync>,
 }
 
 impl Prover {
-    /// `token` proves; `server` tells the certificate that this node shows.
+    /// `token` proves; `authority_pem` tells the roots, and `server` the certificate that this node shows.
     pub(crate) fn new(
         token: &[u8],
-        authority_pem: &str,
-        authority: &CertificateDer<'_>,
+        authority_pem: impl Fn() -> String + Send + Sync + 'static,
         server: impl Fn() -> CertificateDer<'static> + Send + Sync + 'static,
     ) -> Self {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, token),
-            authority_pem: authority_pem.to_owned(),
-            authority_digest: sha256(authority),
+            authority_pem: Box::new(authority_pem),
             server: Box::new(server),
         }
     }
@@ -35,10 +33,13 @@ impl Prover {
     pub(crate) fn answer(&self, nonce: &str) -> Option<Value> {
         let nonce = URL_SAFE_NO_PAD.decode(nonce).ok()?.try_into().ok()?;
         let server = sha256(&(self.server)());
-        let statement = authority::statement(&nonce, &server, &self.authority_digest);
+        let pem = (self.authority_pem)();
+        // The proof names the first root. The others come from the same server, on the same connection.
+        let first = sha256(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
+        let statement = authority::statement(&nonce, &server, &first);
         let proof = hmac::sign(&self.key, &statement);
         Some(json!({
-            authority::CERTIFICATE_FIELD: self.authority_pem,
+            authority::CERTIFICATE_FIELD: pem,
             authority::PROOF_FIELD: URL_SAFE_NO_PAD.encode(proof),
         }))
     }
@@ -54,9 +55,8 @@ mod tests {
     use super::*;
 
     fn prover(token: &[u8], server: &'static [u8]) -> Prover {
-        Prover::new(token, "pem", &CertificateDer::from(b"ca".as_slice()), move || {
-            CertificateDer::from(server)
-        })
+        let pem = || podium_types::kinds::certificates::pem::write([b"ca".to_vec()]);
+        Prover::new(token, pem, move || CertificateDer::from(server))
     }
 
     #[test]

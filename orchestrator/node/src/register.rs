@@ -18,7 +18,7 @@ use podium_api::seams::Clock;
 use podium_init::protocol::Status as MachineStatus;
 use podium_types::kind::resources;
 use podium_types::requirements::is_extended;
-use podium_types::{ObjectKey, OsStatus, Severity, Step, object};
+use podium_types::{ObjectKey, OsStatus, Severity, Step, StoreKey, object};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -104,6 +104,8 @@ pub(crate) struct Registration {
     pub(crate) overlay: Published,
     /// What is in the machine's slots, and how far it is with the version that it should have.
     pub(crate) os: watch::Receiver<OsStatus>,
+    /// With what its store is encrypted.
+    pub(crate) store_key: watch::Receiver<Option<StoreKey>>,
     /// What its hardware and its config say of the Node. A taint cannot be taken back, so they wait until the config stays.
     pub(crate) marks: Marks,
     pub(crate) config_stays: watch::Receiver<bool>,
@@ -137,6 +139,7 @@ impl Registration {
                 () = tokio::time::sleep(wait) => {}
                 Ok(()) = self.addresses.changed() => {}
                 Ok(()) = self.os.changed() => {}
+                Ok(()) = self.store_key.changed() => {}
                 Ok(()) = self.config_stays.changed() => {}
                 Ok(()) = self.findings.changed() => {}
                 Ok(()) = self.path_mtu.changed() => {}
@@ -172,6 +175,9 @@ impl Registration {
         self.ensure(&machine, &want).await?;
         self.keep_times(&machine, &mut want).await?;
         self.publish(&machine, &addresses).await?;
+        if let Some(key) = self.store_key.borrow().as_ref() {
+            want["status"]["storeKey"] = json!(key);
+        }
         self.update_status(&machine, want["status"].take()).await
     }
 
@@ -290,7 +296,7 @@ impl Registration {
                 "capacity": facts.capacity,
                 "allocatable": facts.allocatable,
                 "conditions": self.conditions(facts),
-                "declaredFeatures": [tokens::FEATURE],
+                "declaredFeatures": [crate::authority::FEATURE, tokens::FEATURE],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": 6443}},
                 "images": images,
                 "nodeInfo": {

@@ -19,8 +19,7 @@ use anyhow::Context as _;
 use futures::future::pending;
 use podium_forming::{ClusterId, Joined, MemberList, Place, Seat, StandingFiles, Turn};
 use podium_peer::{Peers, Pinned};
-use podium_store::disk::os::OsDisk;
-use podium_store::{Disk, MemberId, Store, StoreHandle as _, TokioRuntime};
+use podium_store::{MemberId, Store, StoreHandle as _, TokioRuntime};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -181,7 +180,7 @@ impl Seating {
         let disk = self.options.disk()?;
         let folder = self.options.identity();
         if identity::member(&folder)? != Some(member) {
-            clear(&disk).await.context("make the store's folder blank")?;
+            podium_store::erase(&disk).await.context("make the store's folder blank")?;
             identity::keep_member(&folder, member)?;
         }
         open_store(&self.options, disk, member, self.way.clone()).await
@@ -195,14 +194,6 @@ impl Seating {
         let keys = listed.map(|(id, member)| (MemberId(*id), member.key.clone())).collect();
         self.peers.pin(Pinned { cluster: Some(self.cluster), keys });
     }
-}
-
-/// Removes whatever an earlier member of this machine has left.
-pub(crate) async fn clear(disk: &OsDisk) -> std::io::Result<()> {
-    for name in disk.list().await? {
-        disk.remove(&name).await?;
-    }
-    disk.sync_names().await
 }
 
 async fn ask(others: &AnyVoter) -> anyhow::Result<MemberList> {

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `podium-beat/1` | every node | itself; only a voter is believed about others |
 //! | `podium-node/1` | every node, of a voter | itself: `system:node:<name>` |
+//! | `podium-trunk/1` | every node | both of these on one connection, and never as a voter |
 //! | `podium-streams/1` | voters | the cluster: whoever may ask was asked by the voter's API |
 //! | `podium-image/1` | every node | anybody: what it gives, every node could fetch by itself |
 //! | `podium-record/1` | every node | itself: what it says is kept here |
@@ -17,9 +18,9 @@ use futures::future::BoxFuture;
 use podium_api::machines::MachineStreams;
 use podium_api::streams::PodStreams;
 use podium_peer::{Protocol, Session};
-use tokio::sync::watch;
+use podium_uplink::names::Names;
+use podium_uplink::trunk;
 
-use crate::directory::Directory;
 use crate::form::NodeSessions;
 use crate::heartbeat::{self, Board};
 use crate::last_words::Copies;
@@ -31,7 +32,7 @@ use crate::worker::{self, NodeService, Visitor};
 /// What a node serves to other nodes.
 pub(crate) struct Sessions {
     /// Whose key is whose.
-    pub(crate) directory: watch::Receiver<Directory>,
+    pub(crate) names: Names,
     /// Whom to take for a voter.
     pub(crate) voters: Voters,
     /// For the calls of nodes without a replica; none on such a node.
@@ -55,6 +56,8 @@ enum Purpose {
     Beats { node: String, votes: bool },
     /// What the node of this name asks of a voter.
     Calls { node: String },
+    /// Both, of a worker.
+    Trunk { node: String },
     /// Streams of pods and the machine here, for a voter.
     Streams,
     /// An image of the operating system.
@@ -78,16 +81,14 @@ enum Refused {
 fn purpose(
     protocol: Protocol,
     key: &[u8],
-    directory: &Directory,
+    names: &Names,
     voters: &Voters,
 ) -> Result<Purpose, Refused> {
-    let node = || {
-        let known = directory.iter().find(|(_, entry)| !key.is_empty() && entry.key == key);
-        known.map(|(name, _)| name.clone()).ok_or(Refused::Stranger)
-    };
+    let node = || names.of(key).ok_or(Refused::Stranger);
     match protocol {
         Protocol::Beat => Ok(Purpose::Beats { node: node()?, votes: voters.has(key) }),
         Protocol::Node => Ok(Purpose::Calls { node: node()? }),
+        Protocol::Trunk => Ok(Purpose::Trunk { node: node()? }),
         // It may come before this node knows the Machines.
         Protocol::Streams if voters.has(key) => Ok(Purpose::Streams),
         Protocol::Streams => Err(Refused::NoVoter),
@@ -100,7 +101,7 @@ fn purpose(
 
 impl Sessions {
     fn purpose(&self, protocol: Protocol, key: &[u8]) -> Result<Purpose, Refused> {
-        purpose(protocol, key, &self.directory.borrow(), &self.voters)
+        purpose(protocol, key, &self.names, &self.voters)
     }
 
     async fn serve_for(&self, purpose: Purpose, session: Session) -> Result<(), String> {
@@ -116,6 +117,7 @@ impl Sessions {
                 let served = worker::serve(session.stream, desk, &visitor).await;
                 served.map_err(|error| error.to_string())
             }
+            Purpose::Trunk { node } => self.carry(node, session).await,
             Purpose::Streams => {
                 let (streams, machine) = (&*self.streams, &*self.machine);
                 let served = streams::serve::serve(session.stream, streams, machine).await;
@@ -129,12 +131,19 @@ impl Sessions {
         }
     }
 
+    async fn carry(&self, node: String, session: Session) -> Result<(), String> {
+        let address = Some(session.remote.ip().to_canonical());
+        let visitor = Visitor { node, key: session.key, address };
+        let served = trunk::serve(session.stream, &visitor, self.desk.as_ref(), &self.board).await;
+        served.map_err(|error| error.to_string())
+    }
+
     /// Returns when the machine may no longer have what it was let in for.
     async fn revoked(&self, protocol: Protocol, key: &[u8], given: &Purpose) {
-        let (mut directory, mut voters) = (self.directory.clone(), self.voters.subscribe());
+        let (mut names, mut voters) = (self.names.clone(), self.voters.subscribe());
         while self.purpose(protocol, key).as_ref() == Ok(given) {
             tokio::select! {
-                Ok(()) = directory.changed() => {}
+                true = names.revocation() => {}
                 Ok(()) = voters.changed() => {}
                 // Nothing changes any more: this node ends.
                 else => return,
@@ -158,8 +167,13 @@ impl NodeSessions for Sessions {
                     return tracing::warn!(%remote, key = %fingerprint, "a machine is refused: {reason}");
                 }
             };
+            // A voter has thousands of trunks, and each takes only the memory that a trunk needs.
+            let served: BoxFuture<'_, _> = match purpose.clone() {
+                Purpose::Trunk { node } => Box::pin(self.carry(node, session)),
+                purpose => Box::pin(self.serve_for(purpose, session)),
+            };
             let ended = tokio::select! {
-                ended = self.serve_for(purpose.clone(), session) => ended,
+                ended = served => ended,
                 () = self.revoked(protocol, &key, &purpose) => Err("it may not speak any more".to_owned()),
             };
             if let Err(error) = ended {
@@ -172,7 +186,7 @@ impl NodeSessions for Sessions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::directory::Entry;
+    use crate::directory::{Directory, Entry};
 
     /// n1 (key 1) votes; n4 (key 4) does not, and says that it does; n5 has no key yet.
     fn known() -> (Directory, Voters) {
@@ -187,11 +201,11 @@ mod tests {
 
     fn asks(protocol: Protocol, key: &[u8]) -> Result<Purpose, Refused> {
         let (directory, voters) = known();
-        purpose(protocol, key, &directory, &voters)
+        purpose(protocol, key, &Names::follow(tokio::sync::watch::channel(directory).1), &voters)
     }
 
-    #[test]
-    fn only_voters_get_the_streams_of_pods() {
+    #[tokio::test]
+    async fn only_voters_get_the_streams_of_pods() {
         assert_eq!(asks(Protocol::Streams, &[1]), Ok(Purpose::Streams));
         assert_eq!(asks(Protocol::Streams, &[9]), Ok(Purpose::Streams), "its Machine comes later");
         for key in [[4].as_slice(), &[7], &[]] {
@@ -199,21 +213,24 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_node_speaks_for_itself() {
+    #[tokio::test]
+    async fn a_node_speaks_for_itself() {
         let node = || "n4".to_owned();
         assert_eq!(asks(Protocol::Node, &[4]), Ok(Purpose::Calls { node: node() }));
         let beats = Purpose::Beats { node: node(), votes: false };
         assert_eq!(asks(Protocol::Beat, &[4]), Ok(beats));
         let beats = Purpose::Beats { node: "n1".to_owned(), votes: true };
         assert_eq!(asks(Protocol::Beat, &[1]), Ok(beats));
+        assert_eq!(asks(Protocol::Trunk, &[4]), Ok(Purpose::Trunk { node: node() }));
         assert_eq!(asks(Protocol::Image, &[4]), Ok(Purpose::Image));
         assert_eq!(asks(Protocol::Record, &[4]), Ok(Purpose::Words { node: node() }));
     }
 
-    #[test]
-    fn who_is_no_machine_of_the_cluster_speaks_for_nobody() {
-        for protocol in [Protocol::Node, Protocol::Beat, Protocol::Image, Protocol::Record] {
+    #[tokio::test]
+    async fn who_is_no_machine_of_the_cluster_speaks_for_nobody() {
+        for protocol in
+            [Protocol::Node, Protocol::Beat, Protocol::Trunk, Protocol::Image, Protocol::Record]
+        {
             for key in [[7].as_slice(), &[]] {
                 assert_eq!(asks(protocol, key), Err(Refused::Stranger), "{key:?}");
             }

@@ -4,6 +4,7 @@
 //!  echo ── datagrams to a few other machines ─┬─► clock     ClockSkewed
 //!                                             └─► path      MTUTooLarge
 //!  what the kernel counts of STATE's disk ──────► disk      DiskSlow
+//!  the same, and what the store was told ───────► failing   DiskFailing
 //!  the PCI bus ─────────────────────────────────► devices   DriverMissing
 //!  the name server; PID 1 ──────────────────────► hearsay   NameserversSilent, ConfigRefused
 //! ```
@@ -16,6 +17,7 @@ mod clock;
 mod devices;
 mod disk;
 mod echo;
+pub(crate) mod failing;
 mod hearsay;
 mod neighbours;
 mod path;
@@ -26,11 +28,13 @@ use std::time::{Duration, Instant};
 
 use podium_agent::Agent;
 use podium_init::protocol::ConfigStatus;
+use podium_store::{Store, TokioRuntime};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
 use devices::Bus;
 use disk::Gauge;
+use failing::Suspicion;
 pub(crate) use neighbours::Neighbours;
 
 /// Between two looks. All that is found takes a few of them, and is to be told within ten seconds.
@@ -63,6 +67,8 @@ pub(crate) struct Symptoms {
     pub(crate) config: watch::Receiver<ConfigStatus>,
     /// Knows whether the disk is full.
     pub(crate) agent: Agent,
+    /// Its own copy of the store, if it has one.
+    pub(crate) store: Option<Arc<Store<TokioRuntime>>>,
 }
 
 impl Symptoms {
@@ -75,13 +81,18 @@ impl Symptoms {
         let mut disk = Gauge::open(Path::new("/sys"), &partition, scratch, self.factor);
         let mut bus = Bus::new(Path::new("/sys"));
         let (mut drivers, mut names) = (Steady::default(), Steady::default());
+        let mut suspicion = Suspicion::open(failing::NOTE.into(), Instant::now());
         let mut was_full = false;
         loop {
             ticks.tick().await;
             self.neighbours.look().await;
+            let slow = disk.as_mut().and_then(|disk| disk.look(Instant::now()));
+            let error = self.store.as_ref().and_then(|store| store.disk_failure());
+            let dying = error.as_deref().map(failing::of_error).or_else(|| disk.as_ref()?.dying());
             let all = [
                 self.neighbours.clock(),
-                disk.as_mut().and_then(|disk| disk.look(Instant::now())),
+                slow,
+                suspicion.see(dying, Instant::now()),
                 self.neighbours.packets(),
                 names.hear(hearsay::nameservers(&self.dns.upstreams())),
                 drivers.see(devices::judge(&bus.without_driver())),

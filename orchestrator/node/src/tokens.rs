@@ -13,6 +13,9 @@ use podium_store::{StoreHandle, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::authority::Published;
 
 /// What nodes say of themselves that can mount tokens, in `status.declaredFeatures`.
 pub(crate) const FEATURE: &str = "ServiceAccountTokens";
@@ -62,20 +65,24 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
 
 /// Whether every node of ours can mount tokens. One that has said nothing yet is new, and can.
 fn know_tokens(view: &View) -> bool {
-    let is_old = |node: &Value| {
-        let version = object::str_at(node, &["status", "nodeInfo", "kubeletVersion"]);
-        let features = object::list_at(node, &["status", "declaredFeatures"]);
-        version.is_some_and(|version| version.ends_with("+podium"))
-            && !features.contains(&json!(FEATURE))
-    };
     let all = ObjectKey::prefix(&resources::NODES, None);
     let nodes = view.range(&all).map(|record| serde_json::from_slice::<Value>(&record.value));
-    !nodes.filter_map(Result::ok).any(|node| is_old(&node))
+    !nodes.filter_map(Result::ok).any(|node| lacks(&node, FEATURE))
+}
+
+/// Whether a Node is of a version of ours without a feature.
+pub(crate) fn lacks(node: &Value, feature: &str) -> bool {
+    let version = object::str_at(node, &["status", "nodeInfo", "kubeletVersion"]);
+    let features = object::list_at(node, &["status", "declaredFeatures"]);
+    version.is_some_and(|version| version.ends_with("+podium"))
+        && !features.contains(&json!(feature))
 }
 
 /// Where the agent has its pods' tokens from.
 pub(crate) struct PodTokens {
     pub(crate) client: SharedClient,
+    /// Says which keys count.
+    pub(crate) published: watch::Receiver<Published>,
 }
 
 impl TokenSource for PodTokens {
@@ -101,6 +108,10 @@ impl TokenSource for PodTokens {
             let answer = answer.map_err(|refusal| TokenError(refusal.message))?;
             token_of(&answer).ok_or_else(|| TokenError("the API has given no token".to_owned()))
         })
+    }
+
+    fn is_void(&self, token: &str) -> bool {
+        self.published.borrow().voids(token)
     }
 }
 

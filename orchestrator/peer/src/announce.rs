@@ -50,12 +50,11 @@ pub(crate) fn open(datagram: &[u8], key: &hmac::Key) -> Option<Announcement> {
     (announcement.addresses.len() <= ADDRESSES_MAX).then_some(announcement)
 }
 
-/// Whether a datagram that does not [`open`] is an announcement, sealed with another token.
-pub(crate) fn is_foreign(datagram: &[u8]) -> bool {
-    let body = datagram.len().checked_sub(SEAL_BYTES).and_then(|end| datagram.get(..end));
-    body.is_some_and(|body| {
-        matches!(postcard::take_from_bytes::<Datagram>(body), Ok((Datagram::V1(_), [])))
-    })
+/// Whose a datagram that does not [`open`] says it is, if it is an announcement, sealed with another token.
+pub(crate) fn foreign(datagram: &[u8]) -> Option<Fingerprint> {
+    let body = datagram.get(..datagram.len().checked_sub(SEAL_BYTES)?)?;
+    let (Datagram::V1(announcement), rest) = postcard::take_from_bytes(body).ok()?;
+    rest.is_empty().then_some(announcement.key)
 }
 
 #[cfg(test)]
@@ -71,9 +70,9 @@ mod tests {
         let sealed = seal(&said, &keys).expect("it fits");
         assert_eq!(open(&sealed, &keys), Some(said.clone()));
         assert_eq!(open(&sealed, &TokenKeys::new(&[8; 16]).announcement), None);
-        assert!(is_foreign(&sealed));
+        assert_eq!(foreign(&sealed), Some(said.key));
         for noise in [&[][..], &[0; SEAL_BYTES], &[0xa5; 100], &sealed[..sealed.len() - 1]] {
-            assert!(!is_foreign(noise), "{noise:?}");
+            assert_eq!(foreign(noise), None, "{noise:?}");
         }
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();

@@ -4,10 +4,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
+use podium_forming::Fingerprint;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
-use crate::announce::{ADDRESSES_MAX, Announcement, DATAGRAM_BYTES, is_foreign, open, seal};
+use crate::announce::{ADDRESSES_MAX, Announcement, DATAGRAM_BYTES, foreign, open, seal};
 use crate::peers::Shared;
 
 /// An administratively scoped group (RFC 2365): it does not leave the site, and with a TTL of 1 not the link.
@@ -44,13 +45,21 @@ async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> 
                 let heard = datagram.get(..bytes).unwrap_or_default();
                 if let Some(announcement) = open(heard, &shared.tokens.announcement) {
                     shared.learn(&announcement.addresses, Some(announcement.key));
-                } else if is_foreign(heard) {
-                    // Another cluster may well be on this network; or this machine's config, or that one's, has the wrong token.
-                    let ip = from.ip();
-                    shared.complaints.note_once(format!("{ip}: announces itself with another token"));
+                } else if let Some(key) = foreign(heard) {
+                    hear_foreign(shared, key, SocketAddr::new(from.ip(), port));
                 }
             }
         }
+    }
+}
+
+/// Another cluster may well be on this network; or this machine's config, or that one's, has the wrong token. Or the cluster's token was
+/// changed while one of the two was off: a voter that is missed is looked for where its name comes from, and has to show its key there.
+pub(crate) fn hear_foreign(shared: &Shared, key: Fingerprint, from: SocketAddr) {
+    if !shared.services.votes(key) {
+        shared.complaints.note_once(format!("{}: announces itself with another token", from.ip()));
+    } else if !shared.sessions.has(&key) {
+        shared.learn(&[from], None);
     }
 }
 
@@ -71,6 +80,9 @@ fn listen(own: &[IpAddr], port: u16) -> io::Result<UdpSocket> {
 }
 
 async fn send(shared: &Shared, socket: &UdpSocket, own: &[IpAddr], port: u16) {
+    if !shared.circle().has(&shared.me) {
+        return;
+    }
     let addresses = shared.own_addresses().into_iter().take(ADDRESSES_MAX).collect();
     let announcement = Announcement { key: shared.me, addresses };
     let Some(bytes) = seal(&announcement, &shared.tokens.announcement) else { return };

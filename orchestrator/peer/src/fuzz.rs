@@ -1,12 +1,12 @@
 //! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of machines that have proven nothing yet. None may panic.
 
-use crate::announce::{is_foreign, open, seal_bytes};
+use crate::announce::{foreign, open, seal_bytes};
 use crate::proof::{self, TokenKeys};
 
 /// A datagram: as it came, and as somebody with the token would have sealed it.
 pub fn announcement(bytes: &[u8]) {
     let key = TokenKeys::new(b"token").announcement;
-    let _ = is_foreign(bytes);
+    let _ = foreign(bytes);
     let _ = open(&seal_bytes(bytes.to_vec(), &key), &key);
 }
 

@@ -8,6 +8,7 @@
 //!   ├─ podium-meet/1    token proven both ways, hellos, proposals ── meet ──► what the others say
 //!   ├─ podium-store/1   members only, by pinned key ── link ──► the store's Transport
 //!   ├─ podium-node/1    nodes only: what a node and a voter say to each other
+//!   ├─ podium-trunk/1   nodes only: that and the beats of a worker, on one connection
 //!   ├─ podium-streams/1 nodes only: one stream of a pod each
 //!   └─ podium-beat/1    nodes only: that a node lives
 //!
@@ -18,6 +19,8 @@
 //!   wrong. Who a member is stands in the store's membership, who a stranger is does not matter: the token does.
 //! - The token is never sent. Both ends of a `podium-meet/1` session prove it by a MAC over what only this TLS session
 //!   knows (RFC 8446, 7.5) and both keys, so that a relay in the middle proves nothing.
+//! - Machines of one cluster meet by their keys too, so that its token can be changed on one after the other. To be met is not to be let in.
+//! - A machine with the voters' token forms a cluster only with those that prove it too, and joins only through them.
 //! - Addresses are hints, from wherever they come. A connection counts only after the key on the other end was seen.
 //! - Everything that comes from another machine has a limit in size and in time, and strangers a limit in number.
 //!
@@ -25,7 +28,9 @@
 
 mod announce;
 mod book;
+mod caller;
 mod complaint;
+mod crowd;
 mod discover;
 pub mod frame;
 #[doc(hidden)]
@@ -40,13 +45,17 @@ mod peers;
 mod pinned;
 mod proof;
 pub mod setup;
+mod ticket;
 mod tls;
 
+pub use caller::Caller;
+pub use crowd::Crowd;
 pub use identity::{IdentityError, NodeKey};
 pub use listen::bind;
 pub use pace::Pace;
 pub use peers::{Config, Peers, Services, StartError};
 pub use pinned::Pinned;
+pub use ticket::{Applicant, JoinToken, Ticket};
 pub use tls::{Protocol, Session};
 
 /// Where machines speak to each other: TCP, and UDP for announcements.

@@ -374,6 +374,6 @@ impl Shared {
         let pinned = self.pinned.borrow();
         let key = pinned.keys.get(&member).map(|key| Fingerprint::of(key));
         drop(pinned);
-        key.map(|key| self.book().of(&key)).unwrap_or_default()
+        key.map(|key| self.whereabouts(&key)).unwrap_or_default()
     }
 }

@@ -14,12 +14,12 @@ use podium_forming::Fingerprint;
 use podium_limits::{Bounds, Place, Shares, Strangers};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::peers::Shared;
-use crate::tls::Protocol;
+use crate::tls::{Protocol, Secured};
 use crate::{link, meet};
 
 /// Connections whose other end has not proven anything yet: each costs a TLS handshake's memory, some 40 kB.
@@ -29,6 +29,15 @@ const EXPECTED: Bounds = Bounds { all: 256, each: 16 };
 /// Connections of machines of this cluster; one that was taken over must leave room for the others. A voter may carry the logs of
 /// all pods here.
 const KNOWN: Bounds = Bounds { all: 1024, each: 256 };
+/// Those of the store's members have places of their own, which no number of workers takes.
+const MEMBERS: Bounds = Bounds { all: 1024, each: 256 };
+/// So have the trunks of workers, one for each, and half of the node's descriptors. One that is replaced may linger here.
+const TRUNKS: Bounds = Bounds { all: 32_768, each: 8 };
+/// When thousands of machines come at once, the next is let in when one of so many has proven itself: else each would displace
+/// another, and none get in. The rest wait in the kernel…
+const HANDSHAKES: usize = EXPECTED.all / 2;
+/// …but for no longer than this each, so that those who never finish keep nobody out.
+const HANDSHAKE_WAIT: Duration = Duration::from_millis(20);
 /// After an error of accept: for a connection that was closed to be gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Connections that wait to be accepted; the kernel takes no more than `somaxconn` allows.
@@ -50,7 +59,26 @@ struct Arrival {
 struct Doorstep {
     strangers: Strangers<Closer>,
     expected: Strangers<Closer>,
-    known: Shares<Fingerprint>,
+    known: Known,
+    handshakes: Arc<Semaphore>,
+}
+
+/// The places of those who have shown a key.
+#[derive(Clone)]
+struct Known {
+    members: Shares<Fingerprint>,
+    trunks: Shares<Fingerprint>,
+    others: Shares<Fingerprint>,
+}
+
+impl Known {
+    fn places(&self, shared: &Shared, secured: &Secured) -> &Shares<Fingerprint> {
+        match shared.pinned.borrow().member_of(&secured.key) {
+            Some(_) => &self.members,
+            None if secured.protocol == Protocol::Trunk => &self.trunks,
+            None => &self.others,
+        }
+    }
 }
 
 impl Doorstep {
@@ -58,8 +86,18 @@ impl Doorstep {
         Self {
             strangers: Strangers::new(STRANGERS),
             expected: Strangers::new(EXPECTED),
-            known: Shares::new(KNOWN),
+            known: Known {
+                members: Shares::new(MEMBERS),
+                trunks: Shares::new(TRUNKS),
+                others: Shares::new(KNOWN),
+            },
+            handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
         }
+    }
+
+    /// For one who is expected: see [`HANDSHAKES`].
+    async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+        timeout(HANDSHAKE_WAIT, Arc::clone(&self.handshakes).acquire_owned()).await.ok()?.ok()
     }
 
     /// Lets one more in.
@@ -106,10 +144,13 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
         while tasks.try_join_next().is_some() {}
         match accepted {
             Ok((stream, remote)) => {
-                let expected = shared.book().expects(remote.ip());
+                let expected = shared.expects(remote.ip());
+                let turn = if expected { doorstep.turn().await } else { None };
                 let arrival = doorstep.enter(remote.ip(), expected);
                 let (shared, known) = (Arc::clone(&shared), doorstep.known.clone());
-                tasks.spawn(async move { connection(&shared, stream, arrival, &known).await });
+                tasks.spawn(
+                    async move { connection(&shared, stream, (arrival, turn), &known).await },
+                );
             }
             Err(error) => {
                 shared
@@ -125,13 +166,14 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
 async fn connection(
     shared: &Arc<Shared>,
     stream: TcpStream,
-    Arrival { place, displaced }: Arrival,
-    known: &Shares<Fingerprint>,
+    (Arrival { place, displaced }, turn): (Arrival, Option<OwnedSemaphorePermit>),
+    known: &Known,
 ) {
     let kept = OnceLock::new();
     // Who has proven something does not have to make room any more.
     let identified = || {
         let _ = kept.set(place.leave());
+        drop(turn);
     };
     tokio::select! {
         () = serve(shared, stream, known, identified) => {}
@@ -141,29 +183,27 @@ async fn connection(
 }
 
 /// Finds out who is there, and serves them what they may have. `identified` is called when they are no stranger any more.
-async fn serve(
-    shared: &Arc<Shared>,
-    stream: TcpStream,
-    known: &Shares<Fingerprint>,
-    identified: impl FnOnce(),
-) {
+async fn serve(shared: &Arc<Shared>, stream: TcpStream, known: &Known, identified: impl FnOnce()) {
     let Ok(remote) = stream.peer_addr() else { return };
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-    let secured = match timeout(shared.pace.connect, shared.tls.accept(stream, remote)).await {
+    let accept = Box::pin(shared.tls.accept(stream, remote));
+    let secured = match timeout(shared.pace.connect, accept).await {
         Ok(Ok(secured)) => secured,
         Ok(Err(error)) => return tracing::debug!(%remote, %error, "a handshake failed"),
         Err(_) => return tracing::debug!(%remote, "a handshake took too long"),
     };
-    let Some(_share) = known.take(secured.fingerprint, 1) else {
+    let Some(_share) = known.places(shared, &secured).take(secured.fingerprint, 1) else {
         let (ip, key) = (remote.ip(), secured.fingerprint);
         let text = format!("{ip} (key {key}): too many connections of machines, some are refused");
         return shared.complaints.note(text);
     };
+    // What few connections need is in boxes: a voter has this future once for each worker.
     match secured.protocol {
-        Protocol::Meet => meet::serve(shared, secured, identified).await,
-        Protocol::Store => link::serve(shared, secured, identified).await,
+        Protocol::Meet => Box::pin(meet::serve(shared, secured, identified)).await,
+        Protocol::Store => Box::pin(link::serve(shared, secured, identified)).await,
         Protocol::Setup => {}
         protocol @ (Protocol::Node
+        | Protocol::Trunk
         | Protocol::Streams
         | Protocol::Beat
         | Protocol::Image

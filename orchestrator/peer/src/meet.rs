@@ -1,21 +1,22 @@
 //! `podium-meet/1`: what machines with the same token say to each other.
 //!
-//! Every machine keeps one session to each other that it knows an address of: it asks, the other answers. So a machine is
+//! Every machine keeps one session to each other that it knows an address of: it asks, the other answers (but see [`crate::crowd`]). So a machine is
 //! heard only by who can reach it, and a pair that hears each other can speak both ways.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_forming::{Fingerprint, Hello, Joined, MachineIdentity, MemberSet};
+use podium_forming::{Fingerprint, Hello, Joined, MachineIdentity, MemberSet, Standing};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::frame::{self, FrameError};
 use crate::peers::Shared;
-use crate::proof::{ProofError, Side, exchange};
+use crate::proof::{ProofError, Side, exchange, printable};
+use crate::ticket::{Applicant, Signed, Ticket};
 use crate::tls::{Protocol, Secured};
 
 /// A hello of seven machines that tells the addresses of [`GOSSIP_MAX`] more has some 10 kB.
@@ -26,6 +27,10 @@ pub(crate) const GOSSIP_MAX: usize = 64;
 const WRONG_TOKEN_WAIT: Duration = Duration::from_secs(30);
 /// An address that is this machine's own may be another's some day.
 const MYSELF_WAIT: Duration = Duration::from_secs(60);
+/// Of a refusal that is logged; it may repeat what the applicant calls itself.
+const REASON_LETTERS_MAX: usize = 300;
+const UNVOUCHED: &str =
+    "does not prove this machine's cluster.voterToken: it has another, none, or an older version";
 
 /// A hello with what only transport cares for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,6 +61,8 @@ pub(crate) enum RequestV1 {
     Narrow(BTreeSet<Fingerprint>),
     /// A [`RequestV1::Join`] of a machine that has the voters' token, with its voucher.
     JoinToVote(MachineIdentity, [u8; 32]),
+    /// A [`RequestV1::Join`] of a machine that has a join token.
+    JoinByToken(MachineIdentity, Signed),
 }
 
 /// What is answered.
@@ -93,6 +100,19 @@ enum MeetError {
     AnotherKey,
     #[error("it answers something else")]
     Mismatch,
+    #[error("the cluster is too large for all to meet")]
+    Crowded,
+}
+
+/// What the other end of a session has proven.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trust {
+    /// That it is a machine of the cluster, and not the token.
+    Key,
+    /// The token, and not that of the voters.
+    Token,
+    /// All tokens that this machine has.
+    Whole,
 }
 
 /// What came of an address.
@@ -128,13 +148,16 @@ async fn session(shared: &Arc<Shared>, address: SocketAddr) -> Result<Met, MeetE
     if key == shared.me {
         return Ok(Met::Myself);
     }
-    prove(shared, &mut secured, Side::Client).await?;
+    let trust = prove(shared, &mut secured, Side::Client).await?;
     let (commands, wishes) = mpsc::channel(4);
     if !shared.sessions.begin(key, commands) {
         return Ok(Met::Already);
     }
     tracing::debug!(%address, %key, "a session began");
-    let ended = ask(shared, &mut secured, wishes).await;
+    let ended = tokio::select! {
+        ended = ask(shared, &mut secured, trust, wishes) => ended,
+        () = shared.parted(&key) => Err(MeetError::Crowded),
+    };
     shared.sessions.end(&key);
     match ended {
         Err(error) => {
@@ -145,11 +168,15 @@ async fn session(shared: &Arc<Shared>, address: SocketAddr) -> Result<Met, MeetE
     }
 }
 
-/// Proves the token both ways; a wrong one is named.
-async fn prove(shared: &Shared, secured: &mut Secured, side: Side) -> Result<(), ProofError> {
-    let proven = exchange(secured, side, &shared.tokens, (shared.me, &shared.name), &shared.pace);
-    match proven.await {
-        Ok(_) => Ok(()),
+/// Proves the token both ways; a wrong one is named, unless a machine of the cluster has it.
+async fn prove(shared: &Shared, secured: &mut Secured, side: Side) -> Result<Trust, ProofError> {
+    let tokens = (&shared.tokens, shared.voter_token.as_ref());
+    match exchange(secured, side, tokens, (shared.me, &shared.name), &shared.pace).await {
+        Ok(proven) if proven.is_vouched => Ok(Trust::Whole),
+        Ok(_) => Ok(Trust::Token),
+        Err(ProofError::AnotherToken { .. }) if shared.services.knows(&secured.key) => {
+            Ok(Trust::Key)
+        }
         Err(error) => {
             if let ProofError::AnotherToken { name } = &error {
                 let (ip, key) = (secured.remote.ip(), secured.fingerprint);
@@ -163,6 +190,7 @@ async fn prove(shared: &Shared, secured: &mut Secured, side: Side) -> Result<(),
 async fn ask(
     shared: &Arc<Shared>,
     secured: &mut Secured,
+    trust: Trust,
     mut wishes: mpsc::Receiver<Command>,
 ) -> Result<std::convert::Infallible, MeetError> {
     let patience = shared.pace.patience;
@@ -173,7 +201,7 @@ async fn ask(
         frame::say(&mut secured.stream, &request, patience).await?;
         match frame::hear(&mut secured.stream, FRAME_BYTES, patience).await? {
             Reply::V1(ReplyV1::Hello(hello)) => {
-                shared.hear(secured.fingerprint, *hello, true).ok_or(MeetError::AnotherKey)?;
+                hear(shared, (secured.fingerprint, trust), *hello, true)?;
             }
             Reply::V1(_) => return Err(MeetError::Mismatch),
         }
@@ -183,10 +211,12 @@ async fn ask(
             () = sleep(shared.pace.hello) => None,
         };
         if let Some(Command::Join(machine, answer)) = wish {
-            let request = Request::V1(match &shared.voter_token {
-                Some(token) => RequestV1::JoinToVote(machine, token.voucher(shared.me)),
-                None => RequestV1::Join(machine),
-            });
+            // Or a worker's config would do to make a cluster that those meant to vote take for theirs.
+            if trust != Trust::Whole {
+                let _ = answer.send(Err(format!("the machine that was asked {UNVOUCHED}")));
+                continue;
+            }
+            let request = Request::V1(application(shared, machine));
             frame::say(&mut secured.stream, &request, patience).await?;
             // A place takes some writes of the cluster.
             let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, patience * 4).await?
@@ -217,19 +247,24 @@ async fn ask(
 
 /// Answers a machine; returns when it has gone. `identified` is called when it has proven the token.
 pub(crate) async fn serve(shared: &Arc<Shared>, mut secured: Secured, identified: impl FnOnce()) {
-    if let Err(error) = prove(shared, &mut secured, Side::Server).await {
-        tracing::debug!(remote = %secured.remote, %error, "a stranger was not met");
-        return;
-    }
-    identified();
     let (key, remote) = (secured.fingerprint, secured.remote);
-    if let Err(error) = answer(shared, &mut secured).await {
+    let trust = match prove(shared, &mut secured, Side::Server).await {
+        Ok(trust) => trust,
+        Err(error) => return tracing::debug!(%remote, %error, "a stranger was not met"),
+    };
+    identified();
+    if let Err(error) = answer(shared, &mut secured, trust).await {
         tracing::debug!(%remote, %key, %error, "a session from elsewhere ended");
     }
 }
 
-async fn answer(shared: &Arc<Shared>, secured: &mut Secured) -> Result<(), MeetError> {
-    let patience = shared.pace.patience;
+async fn answer(
+    shared: &Arc<Shared>,
+    secured: &mut Secured,
+    trust: Trust,
+) -> Result<(), MeetError> {
+    let (patience, key) = (shared.pace.patience, secured.fingerprint);
+    let from = (key, secured.remote.ip());
     loop {
         // The other end says hello every second.
         let Request::V1(request) =
@@ -239,56 +274,107 @@ async fn answer(shared: &Arc<Shared>, secured: &mut Secured) -> Result<(), MeetE
                 let ports = hello.addresses.iter().map(SocketAddr::port).take(1);
                 let seen: Vec<_> =
                     ports.map(|port| SocketAddr::new(secured.remote.ip(), port)).collect();
-                shared.learn(&seen, Some(secured.fingerprint));
-                shared.hear(secured.fingerprint, *hello, false).ok_or(MeetError::AnotherKey)?;
+                shared.learn(&seen, Some(key));
+                hear(shared, (key, trust), *hello, false)?;
                 ReplyV1::Hello(Box::new(shared.hello()))
             }
-            RequestV1::Join(machine) => admit(shared, secured.fingerprint, machine, None).await?,
+            _ if trust == Trust::Key => {
+                ReplyV1::Refused("cluster.token is not this cluster's".to_owned())
+            }
+            RequestV1::Join(machine) => {
+                admit(shared, from, machine, founding(shared, key, None)).await?
+            }
             RequestV1::JoinToVote(machine, voucher) => {
-                admit(shared, secured.fingerprint, machine, Some(voucher)).await?
+                admit(shared, from, machine, founding(shared, key, Some(voucher))).await?
+            }
+            RequestV1::JoinByToken(machine, signed) => {
+                let ticket = signed.ticket(key).ok_or("cluster.joinToken is not proven");
+                admit(shared, from, machine, ticket).await?
+            }
+            RequestV1::Narrow(_) | RequestV1::Propose(_) if trust != Trust::Whole => {
+                ReplyV1::Refused(format!("who asks {UNVOUCHED}"))
             }
             RequestV1::Narrow(only) => match shared.services.narrow(only).await {
                 Ok(()) => ReplyV1::Accepted,
                 Err(reason) => ReplyV1::Refused(reason),
             },
-            RequestV1::Propose(set) => {
-                match shared.services.propose(secured.fingerprint, set).await {
-                    Ok(()) => ReplyV1::Accepted,
-                    Err(reason) => ReplyV1::Refused(reason),
-                }
-            }
+            RequestV1::Propose(set) => match shared.services.propose(key, set).await {
+                Ok(()) => ReplyV1::Accepted,
+                Err(reason) => ReplyV1::Refused(reason),
+            },
         };
         frame::say(&mut secured.stream, &Reply::V1(reply), patience).await?;
     }
 }
 
-/// Asks for a place for the machine that has proven `key`.
-async fn admit(
+/// Takes the other end's hello. Who lacks the voters' token is heard as one that only joins, whatever its config expects.
+fn hear(
+    shared: &Shared,
+    (key, trust): (Fingerprint, Trust),
+    mut frame: HelloFrame,
+    asked: bool,
+) -> Result<(), MeetError> {
+    let hello = &mut frame.hello;
+    if trust != Trust::Whole && hello.standing.cluster().is_none() {
+        if hello.expect > 0 {
+            let name = printable(&hello.machine.name);
+            shared.complaints.note_once(format!("{name} (key {key}): {UNVOUCHED}"));
+        }
+        (hello.expect, hello.choice) = (0, None);
+        hello.standing = Standing::Blank { accepted: None };
+    }
+    shared.hear(key, frame, asked).ok_or(MeetError::AnotherKey)
+}
+
+/// What this machine asks for a place with.
+fn application(shared: &Shared, machine: MachineIdentity) -> RequestV1 {
+    match (&shared.join_token, &shared.voter_token) {
+        (Some(token), _) => RequestV1::JoinByToken(machine, token.sign(shared.me)),
+        (None, Some(token)) => RequestV1::JoinToVote(machine, token.voucher(shared.me)),
+        (None, None) => RequestV1::Join(machine),
+    }
+}
+
+/// The ticket of the machine of `key`, which has proven the config's token.
+fn founding(
     shared: &Shared,
     key: Fingerprint,
-    machine: MachineIdentity,
     voucher: Option<[u8; 32]>,
+) -> Result<Ticket, &'static str> {
+    let may_vote = match (&shared.voter_token, voucher) {
+        (None, _) if shared.hello().hello.expect > 0 => true,
+        // A worker that was promoted: that it has no token does not say that the cluster has none.
+        (None, Some(_)) => return Err("the voter that was asked has no cluster.voterToken"),
+        (_, None) => false,
+        (Some(token), Some(voucher)) if token.vouches(key, &voucher) => true,
+        (Some(_), Some(_)) => return Err("cluster.voterToken is not this cluster's"),
+    };
+    Ok(Ticket::Founding { may_vote })
+}
+
+/// Asks for a place for the machine that has proven `key`, and speaks from `address`.
+async fn admit(
+    shared: &Shared,
+    (key, address): (Fingerprint, IpAddr),
+    machine: MachineIdentity,
+    ticket: Result<Ticket, &str>,
 ) -> Result<ReplyV1, MeetError> {
     if machine.fingerprint() != key {
         return Err(MeetError::AnotherKey);
     }
-    let may_vote = match (&shared.voter_token, voucher) {
-        (None, _) if shared.hello().hello.expect > 0 => true,
-        // A worker that was promoted: that it has no token does not say that the cluster has none.
-        (None, Some(_)) => {
-            return Ok(ReplyV1::Refused(
-                "the voter that was asked has no cluster.voterToken".to_owned(),
-            ));
-        }
-        (_, None) => false,
-        (Some(token), Some(voucher)) if token.vouches(key, &voucher) => true,
-        (Some(_), Some(_)) => {
-            return Ok(ReplyV1::Refused("cluster.voterToken is not this cluster's".to_owned()));
-        }
+    let name = printable(&machine.name);
+    let joined = match ticket {
+        Ok(ticket) => shared.services.join(Applicant { machine, address, ticket }).await,
+        Err(reason) => Err(reason.to_owned()),
     };
-    Ok(match shared.services.join(machine, may_vote).await {
+    Ok(match joined {
         Ok(joined) => ReplyV1::Joined(Box::new(joined)),
-        Err(reason) => ReplyV1::Refused(reason),
+        Err(reason) => {
+            let said = reason.chars().filter(|letter| !letter.is_control());
+            let said: String = said.take(REASON_LETTERS_MAX).collect();
+            shared.complaints.note(format!("{address} ({name}) gets no place: {said}"));
+            ReplyV1::Refused(reason)
+        }
     })
 }
 

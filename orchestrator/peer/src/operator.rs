@@ -1,6 +1,6 @@
 //! What an operator asks of machines that are in no cluster yet.
 //!
-//! Whoever has the token may: it is what proves to a machine that another belongs to its cluster, and there is nobody yet who
+//! Whoever has the token may, and the voters' if the machines have it: it is what proves to a machine that another belongs to its cluster, and there is nobody yet who
 //! could know an administrator. The operator's end has a key of its own for the occasion, which nobody remembers.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::frame::{self, FrameError};
 use crate::identity::{IdentityError, NodeKey};
 use crate::meet::{FRAME_BYTES, Reply, ReplyV1, Request, RequestV1};
 use crate::pace::Pace;
-use crate::proof::{ProofError, Side, TokenKeys, exchange};
+use crate::proof::{ProofError, Side, TokenKeys, VoterToken, exchange};
 use crate::tls::{Protocol, Secured, Tls};
 
 /// What the operator is called in the machines' logs.
@@ -93,18 +93,20 @@ struct Met {
 /// The first thing that went wrong. Nobody is told anything before all have answered.
 pub async fn form(
     token: &[u8],
+    voter_token: Option<&[u8]>,
     addresses: &[SocketAddr],
     pace: Pace,
 ) -> Result<Vec<String>, OperatorError> {
     let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
     let tls = Tls::new(&key, pace.patience)?;
-    let tokens = TokenKeys::new(token);
+    let (tokens, voters) = (TokenKeys::new(token), voter_token.map(VoterToken::new));
     let mut machines: BTreeMap<Fingerprint, Met> = BTreeMap::new();
     for address in addresses.iter().copied() {
         let mut session = connect(&tls, address, &pace).await?;
         let me = (key.fingerprint(), NAME);
-        let proven = exchange(&mut session, Side::Client, &tokens, me, &pace).await;
-        let name = proven.map_err(|error| match error {
+        let proven =
+            exchange(&mut session, Side::Client, (&tokens, voters.as_ref()), me, &pace).await;
+        let name = proven.map(|proven| proven.name).map_err(|error| match error {
             ProofError::AnotherToken { name } => OperatorError::AnotherToken { address, name },
             ProofError::Frame(source) => OperatorError::Broken { address, source },
         })?;

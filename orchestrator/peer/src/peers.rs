@@ -19,12 +19,14 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use crate::book::Book;
 use crate::complaint::Complaints;
+use crate::crowd::Crowd;
 use crate::identity::NodeKey;
 use crate::link::{self, Call, Lane, PeerTransport};
 use crate::meet::{self, Command, GOSSIP_MAX, HelloFrame};
 use crate::pace::Pace;
 use crate::pinned::Pinned;
 use crate::proof::{TokenKeys, VoterToken};
+use crate::ticket::{Applicant, JoinToken};
 use crate::tls::{Protocol, Secured, Session, Tls};
 use crate::{discover, listen};
 
@@ -36,6 +38,8 @@ pub struct Config {
     pub token: Vec<u8>,
     /// That of its voters. A machine that has it lets only those vote that have it too.
     pub voter_token: Option<Vec<u8>>,
+    /// What it asks for a place with, instead of these two.
+    pub join_token: Option<Vec<u8>>,
     /// Where to listen. The port is also where others are expected to.
     pub listen: SocketAddr,
     /// This machine's addresses, to be told to others; see [`Peers::set_addresses`].
@@ -62,12 +66,8 @@ pub trait Services: Send + Sync {
     /// Somebody who has proven the token says that exactly these machines, this one among them, shall form a cluster.
     fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>>;
 
-    /// A machine that has proven the token and this key wants a place in the cluster, and may get a vote there or not. `Err` says why it gets none.
-    fn join(
-        &self,
-        machine: MachineIdentity,
-        may_vote: bool,
-    ) -> BoxFuture<'_, Result<Joined, String>>;
+    /// A machine wants a place in the cluster. `Err` says why it gets none.
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>>;
 
     /// A message of a member of the store; `None` while there is no store here.
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;
@@ -77,6 +77,9 @@ pub trait Services: Send + Sync {
 
     /// Whether this key is that of a node of the cluster.
     fn knows(&self, key: &[u8]) -> bool;
+
+    /// Whether this is the name of a voter's key.
+    fn votes(&self, key: Fingerprint) -> bool;
 
     /// Serves a session of a node that is known; returns when it is over.
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()>;
@@ -127,6 +130,10 @@ impl Sessions {
         true
     }
 
+    pub(crate) fn has(&self, key: &Fingerprint) -> bool {
+        self.lock().contains_key(key)
+    }
+
     pub(crate) fn end(&self, key: &Fingerprint) {
         self.lock().remove(key);
     }
@@ -142,6 +149,7 @@ pub(crate) struct Shared {
     pub(crate) tls: Tls,
     pub(crate) tokens: TokenKeys,
     pub(crate) voter_token: Option<VoterToken>,
+    pub(crate) join_token: Option<JoinToken>,
     pub(crate) pace: Pace,
     pub(crate) services: Arc<dyn Services>,
     pub(crate) complaints: Complaints,
@@ -150,13 +158,14 @@ pub(crate) struct Shared {
     pub(crate) addresses: watch::Sender<Vec<IpAddr>>,
     pub(crate) said: watch::Sender<Said>,
     pub(crate) pinned: watch::Sender<Pinned>,
+    pub(crate) crowd: watch::Sender<Option<Crowd>>,
     pub(crate) budget: Semaphore,
     heard: watch::Sender<BTreeMap<Fingerprint, Heard>>,
     hearing: Mutex<Hearing>,
     links: Mutex<Option<Links>>,
     book: Mutex<Book>,
     clock: Arc<dyn Fn() -> Duration + Send + Sync>,
-    port: u16,
+    pub(crate) port: u16,
     epoch: u64,
 }
 
@@ -197,6 +206,7 @@ impl Peers {
             tls: Tls::new(&config.key, pace.patience)?,
             tokens: TokenKeys::new(&config.token),
             voter_token: config.voter_token.as_deref().map(VoterToken::new),
+            join_token: config.join_token.as_deref().map(JoinToken::new),
             pace,
             services,
             complaints: Complaints::default(),
@@ -205,6 +215,7 @@ impl Peers {
             addresses: watch::Sender::new(config.addresses),
             said: watch::Sender::new(Said { hello: config.hello, count: 0 }),
             pinned: watch::Sender::new(Pinned::default()),
+            crowd: watch::Sender::new(None),
             budget: Semaphore::new(link::BUDGET_UNITS),
             heard: watch::Sender::new(BTreeMap::new()),
             hearing: Mutex::default(),
@@ -277,10 +288,16 @@ impl Peers {
     /// Why it cannot be reached.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, String> {
         let key = Fingerprint::of(to);
-        let mut addresses = self.shared.book().of(&key);
+        let mut addresses = self.shared.whereabouts(&key);
         let detour = self.detours.lock().unwrap_or_else(PoisonError::into_inner).get(&key).copied();
         addresses.extend(detour.map(|address| SocketAddr::new(address, self.shared.port)));
         self.shared.reach(to, &addresses, protocol).await.map(Session::from)
+    }
+
+    /// Whether the machine with this key answers at this address.
+    pub async fn is_at(&self, key: &[u8], address: IpAddr) -> bool {
+        let address = SocketAddr::new(address, self.shared.port);
+        self.shared.reach(key, &[address], Protocol::Meet).await.is_ok()
     }
 
     /// Further addresses for [`Peers::open`], of machines that cannot be reached at their own. They are told to nobody, and neither
@@ -306,6 +323,11 @@ impl Peers {
         });
     }
 
+    /// Whether the cluster is a crowd from now on, and of whom.
+    pub fn set_crowd(&self, crowd: Option<Crowd>) {
+        self.shared.crowd.send_replace(crowd);
+    }
+
     /// The addresses of this machine, from now on.
     pub fn set_addresses(&self, addresses: Vec<IpAddr>) {
         self.shared.addresses.send_if_modified(|known| {
@@ -323,7 +345,7 @@ impl Peers {
     /// Where other machines were found: hints for the next run.
     #[must_use]
     pub fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
-        self.shared.book().known()
+        self.shared.known()
     }
 
     /// What went wrong last with another machine, if it still does.
@@ -353,8 +375,8 @@ async fn dial(shared: Arc<Shared>) {
     loop {
         let now = shared.now();
         let due = {
-            let sessions = shared.sessions.lock();
-            shared.book().due(now, |key| sessions.contains_key(key))
+            let (circle, sessions) = (shared.circle(), shared.sessions.lock());
+            shared.book().due(now, |key| sessions.contains_key(key) || !circle.meets(key))
         };
         for address in due {
             tasks.spawn(meet::dial(Arc::clone(&shared), address));
@@ -385,6 +407,9 @@ impl Shared {
 
     /// Takes addresses, of a machine if that is known.
     pub(crate) fn learn(&self, addresses: &[SocketAddr], key: Option<Fingerprint>) {
+        if key.is_some_and(|key| !self.circle().has(&key)) {
+            return;
+        }
         let now = self.now();
         let mut news = false;
         {
@@ -400,7 +425,7 @@ impl Shared {
 
     /// The hello to be sent now.
     pub(crate) fn hello(&self) -> HelloFrame {
-        let known = self.book().known().into_iter().take(GOSSIP_MAX).collect();
+        let known = self.known().into_iter().take(GOSSIP_MAX).collect();
         let said = self.said.borrow();
         HelloFrame {
             hello: said.hello.clone(),

@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use podium_forming::Fingerprint;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::frame::{self, FrameError};
 use crate::pace::Pace;
@@ -76,7 +77,8 @@ impl Side {
     }
 }
 
-/// The first thing that each side of a meeting says.
+/// The first thing that each side of a meeting says. Who has the voters' token says its voucher behind it, in the same frame, where
+/// versions that know of none do not look.
 #[derive(Serialize, Deserialize)]
 enum Opening {
     V1 { name: String, proof: [u8; 32] },
@@ -92,14 +94,22 @@ pub(crate) enum ProofError {
     Frame(#[from] FrameError),
 }
 
-/// Proves the token to the other end, and wants to see its proof. The other's name, as it says.
+/// Who has proven the token.
+pub(crate) struct Proven {
+    /// As it says.
+    pub(crate) name: String,
+    /// It has the voters' token too, or this end has none to compare.
+    pub(crate) is_vouched: bool,
+}
+
+/// Proves the tokens to the other end, and wants to see its proof.
 pub(crate) async fn exchange(
     secured: &mut Secured,
     side: Side,
-    keys: &TokenKeys,
+    (keys, voters): (&TokenKeys, Option<&VoterToken>),
     (mine, name): (Fingerprint, &str),
     pace: &Pace,
-) -> Result<String, ProofError> {
+) -> Result<Proven, ProofError> {
     let statement = |prover: Side| {
         let (client, server) = match side {
             Side::Client => (mine, secured.fingerprint),
@@ -115,21 +125,31 @@ pub(crate) async fn exchange(
     let expected = statement(side.other());
     let proof = own.as_ref().try_into().unwrap_or([0; 32]);
     let opening = Opening::V1 { name: name.to_owned(), proof };
-    frame::say(&mut secured.stream, &opening, pace.connect).await?;
-    let heard = frame::hear(&mut secured.stream, PROOF_FRAME_BYTES, pace.connect).await?;
-    let Opening::V1 { name, proof } = heard;
+    let voucher = voters.map(|token| token.voucher(mine));
+    frame::say(&mut secured.stream, &(opening, voucher), pace.connect).await?;
+    let heard = timeout(pace.connect, frame::read(&mut secured.stream, PROOF_FRAME_BYTES)).await;
+    let (Opening::V1 { name, proof }, voucher) =
+        opened(&heard.map_err(|_| FrameError::Slow(pace.connect))??)?;
     let name = printable(&name);
+    let vouches = |token: &VoterToken| {
+        voucher.is_some_and(|voucher| token.vouches(secured.fingerprint, &voucher))
+    };
     match hmac::verify(&keys.proof, &expected, &proof) {
-        Ok(()) => Ok(name),
+        Ok(()) => Ok(Proven { name, is_vouched: voters.is_none_or(vouches) }),
         Err(_) => Err(ProofError::AnotherToken { name }),
     }
+}
+
+fn opened(frame: &[u8]) -> Result<(Opening, Option<[u8; 32]>), FrameError> {
+    let (opening, rest) = postcard::take_from_bytes(frame)?;
+    Ok((opening, postcard::from_bytes(rest).unwrap_or_default()))
 }
 
 /// Reads the first frame of a stranger, for the fuzzer.
 pub(crate) fn read_opening(mut bytes: &[u8]) {
     let read = frame::read(&mut bytes, PROOF_FRAME_BYTES).now_or_never();
     if let Some(Ok(frame)) = read
-        && let Ok(Opening::V1 { name, .. }) = postcard::from_bytes(&frame)
+        && let Ok((Opening::V1 { name, .. }, _)) = opened(&frame)
     {
         assert!(printable(&name).len() <= NAME_BYTES_MAX);
     }
@@ -144,6 +164,17 @@ pub(crate) fn printable(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn versions_with_a_voucher_and_without_read_each_others_opening() {
+        let opening = || Opening::V1 { name: "n".repeat(NAME_BYTES_MAX), proof: [1; 32] };
+        let older = postcard::to_stdvec(&opening()).expect("bytes");
+        assert!(matches!(opened(&older), Ok((_, None))));
+        let newer = postcard::to_stdvec(&(opening(), Some([2_u8; 32]))).expect("bytes");
+        assert!(newer.len() <= PROOF_FRAME_BYTES && newer.starts_with(&older));
+        assert!(postcard::from_bytes::<Opening>(&newer).is_ok());
+        assert_eq!(opened(&newer).expect("an opening").1, Some([2; 32]));
+    }
 
     #[test]
     fn a_strangers_name_cannot_write_to_the_console() {

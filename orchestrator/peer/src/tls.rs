@@ -43,10 +43,15 @@ pub enum Protocol {
     Record,
     /// A machine that cannot be a node yet, and who helps it.
     Setup,
+    /// A worker and a voter: all its sessions of [`Protocol::Node`] and [`Protocol::Beat`] in one. Who asks a voter of the version
+    /// before for it gets a session of the former.
+    Trunk,
 }
 
 impl Protocol {
-    const ALL: [Self; 8] = [
+    /// Of those that a client offers, a server takes the one that is first here.
+    const ALL: [Self; 9] = [
+        Self::Trunk,
         Self::Meet,
         Self::Store,
         Self::Node,
@@ -67,7 +72,12 @@ impl Protocol {
             Self::Image => b"podium-image/1",
             Self::Record => b"podium-record/1",
             Self::Setup => b"podium-setup/1",
+            Self::Trunk => b"podium-trunk/1",
         }
+    }
+
+    fn named(name: Option<&[u8]>) -> Option<Self> {
+        Self::ALL.into_iter().find(|it| name == Some(it.name()))
     }
 }
 
@@ -95,6 +105,15 @@ pub struct Session {
     pub fingerprint: Fingerprint,
     /// Where the other end is.
     pub remote: SocketAddr,
+}
+
+impl Session {
+    /// What the two ends have agreed to speak.
+    #[must_use]
+    pub fn protocol(&self) -> Protocol {
+        // No session is made without one.
+        Protocol::named(self.stream.get_ref().1.alpn_protocol()).unwrap_or(Protocol::Meet)
+    }
 }
 
 impl From<Secured> for Session {
@@ -136,17 +155,28 @@ impl Tls {
 
     /// Connects; no time limit of its own.
     pub(crate) async fn connect(&self, to: SocketAddr, protocol: Protocol) -> io::Result<Secured> {
-        let stream = TcpStream::connect(to).await?;
+        self.secure(TcpStream::connect(to).await?, to, protocol).await
+    }
+
+    /// The client's side; no time limit of its own.
+    pub(crate) async fn secure(
+        &self,
+        stream: TcpStream,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> io::Result<Secured> {
         self.tune(&stream);
         let mut client = self.client.clone();
-        client.alpn_protocols = vec![protocol.name().to_vec()];
+        let offered = [Some(protocol), (protocol == Protocol::Trunk).then_some(Protocol::Node)];
+        client.alpn_protocols = offered.iter().flatten().map(|it| it.name().to_vec()).collect();
         let connector = TlsConnector::from(Arc::new(client));
         let name = ServerName::IpAddress(to.ip().into());
         let stream = connector.connect(name, stream).await?;
         let session = stream.get_ref().1;
-        if session.alpn_protocol() != Some(protocol.name()) {
+        let spoken = Protocol::named(session.alpn_protocol());
+        let Some(protocol) = spoken.filter(|_| offered.contains(&spoken)) else {
             return Err(io::Error::other("it does not speak what was asked for"));
-        }
+        };
         let exported = session
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;
@@ -165,10 +195,8 @@ impl Tls {
         self.tune(&stream);
         let stream = self.acceptor.accept(stream).await?;
         let session = stream.get_ref().1;
-        let spoken = session.alpn_protocol();
-        let protocol = Protocol::ALL.into_iter().find(|it| spoken == Some(it.name()));
-        let protocol =
-            protocol.ok_or_else(|| io::Error::other("it does not say what it speaks"))?;
+        let protocol = Protocol::named(session.alpn_protocol())
+            .ok_or_else(|| io::Error::other("it does not say what it speaks"))?;
         let exported = session
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;

@@ -16,7 +16,7 @@ use crate::sites::{self, Owner};
 /// The ports of Ingresses, and whether each is for TLS. No Gateway makes them otherwise.
 pub(crate) const USUAL_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
 /// What nodes listen on themselves: names; the API, other machines and those that boot; and the node ports of Services.
-const OWN_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6446, 30_000..=32_767];
+const OWN_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6447, 30_000..=32_767];
 
 /// One of Podium's classes.
 #[derive(Debug)]

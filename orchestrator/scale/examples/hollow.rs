@@ -10,11 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::http::{Server, serve};
 use podium_control::health::{Beat, Timings};
 use podium_scale::client::Client;
+use podium_scale::control_plane::ControlPlane;
 use podium_scale::hollow::{self, Pod, Stage};
-use podium_store::{Revision, StoreHandle};
+use podium_scale::leader::Leader;
+use podium_store::{Alone, Member, MemberId, Revision, StoreHandle};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
 use serde_json::{Value, json};
@@ -24,22 +27,12 @@ use tokio_rustls::TlsAcceptor;
 #[path = "../../api/examples/serve.rs"]
 #[allow(dead_code, reason = "it is a program of its own, and only its containers are wanted")]
 mod api;
-#[path = "../src/control_plane.rs"]
-#[allow(dead_code, reason = "the measuring program uses more of it")]
-mod control_plane;
-#[path = "../src/leader.rs"]
-#[allow(dead_code, reason = "the measuring program uses more of it")]
-mod leader;
-#[path = "../src/usage.rs"]
-#[allow(dead_code, reason = "the measuring program uses more of it")]
-mod usage;
 
 use api::LocalStreams;
 use api::pki::Pki;
-use control_plane::ControlPlane;
-use leader::Leader;
 
 const NODES: usize = 2;
+const MEMBER: MemberId = MemberId(1);
 /// What a program that ends takes: long enough for a client to attach.
 const WORK: Duration = Duration::from_secs(3);
 
@@ -52,16 +45,17 @@ fn main() -> anyhow::Result<()> {
     let port: u16 = arguments.next().map_or(Ok(6443), |port| port.parse()).context("the port")?;
     let folder = PathBuf::from(arguments.next().unwrap_or_else(|| ".podium/hollow".to_owned()));
     std::fs::create_dir_all(&folder)?;
-    let plane = ControlPlane::start(&folder)?;
+    let files = tempfile::tempdir_in(&folder)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let plane = runtime.block_on(ControlPlane::open(files.path(), MEMBER, 1, Arc::new(Alone)))?;
     let served = runtime.block_on(run(&plane, port, &folder.join("kubeconfig")));
-    drop(runtime);
-    plane.stop();
+    runtime.block_on(plane.member.shutdown());
     served
 }
 
 async fn run(plane: &ControlPlane, port: u16, kubeconfig: &std::path::Path) -> anyhow::Result<()> {
-    tokio::spawn(beat(Arc::clone(&plane.leader)));
+    plane.member.initialise(vec![Member { id: MEMBER, public_key: Vec::new() }]).await?;
+    plane.lead(Arc::new(Leader::new(&hollow::name(0), Timings::default(), beats)));
     tokio::spawn(answer_for_pods(Arc::clone(&plane.store), plane.pipeline.clone()));
     let admin = Client::admin(&plane.pipeline);
     for index in 0..NODES {
@@ -81,14 +75,12 @@ async fn run(plane: &ControlPlane, port: u16, kubeconfig: &std::path::Path) -> a
 }
 
 /// All nodes say that they live.
-async fn beat(leader: Arc<Leader>) {
-    let mut ticks = tokio::time::interval(Timings::default().beat);
-    loop {
-        ticks.tick().await;
-        for index in 0..NODES {
-            leader.hear(Beat { from: hollow::name(index), ready: true, hears: Default::default() });
-        }
-    }
+fn beats() -> BoxStream<'static, Beat> {
+    let beat = |index| async move {
+        tokio::time::sleep(Timings::default().beat / NODES as u32).await;
+        Beat { from: hollow::name(index), ready: true, hears: Default::default() }
+    };
+    stream::iter((0..NODES).cycle()).then(beat).boxed()
 }
 
 /// Pods start, come to their end, and go.

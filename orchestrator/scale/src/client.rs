@@ -1,7 +1,9 @@
 //! The API as somebody in particular calls it, without a connection: what a voter does when a worker asks.
 
+use futures::future::BoxFuture;
 use podium_api::client::Refusal;
 use podium_api::pipeline::ReadOptions;
+use podium_api::share::RETRY;
 use podium_api::{Pipeline, User, calls};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
@@ -47,9 +49,43 @@ impl Client {
         Ok(calls::make(&self.pipeline, &self.user, step).await.map(drop)?)
     }
 
+    /// Makes one call, again and again while the API is busy or has no leader. What was made by a try whose answer was lost is there.
+    ///
+    /// # Errors
+    /// Any other refusal.
+    pub async fn insist(self, step: Step) -> Result<(), Refusal> {
+        let mut is_repeated = false;
+        loop {
+            match self.call(step.clone()).await {
+                Err(refusal) if refusal.may_pass() || refusal.is("Conflict") => is_repeated = true,
+                Err(refusal) if is_repeated && refusal.is("AlreadyExists") => return Ok(()),
+                made => return made,
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
     /// The time by the API's clock.
     #[must_use]
     pub fn now(&self) -> Now {
         self.pipeline.now()
+    }
+}
+
+impl podium_api::client::Client for Client {
+    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>> {
+        Box::pin(Self::get(self, key))
+    }
+
+    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
+        Box::pin(async { Ok(calls::make(&self.pipeline, &self.user, step).await?) })
+    }
+
+    fn token<'a>(
+        &'a self,
+        account: &'a ObjectKey,
+        request: Value,
+    ) -> BoxFuture<'a, Result<Value, Refusal>> {
+        Box::pin(async { Ok(calls::token(&self.pipeline, &self.user, account, request).await?) })
     }
 }

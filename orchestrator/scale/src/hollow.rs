@@ -6,8 +6,12 @@
 
 use std::net::Ipv4Addr;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use podium_api::Pipeline;
-use podium_api::client::Refusal;
+use podium_api::client::{Client as Api, Refusal};
+use podium_forming::Fingerprint;
+use podium_types::kind::resources;
 use podium_types::{ObjectKey, Propagation, Step};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -17,8 +21,6 @@ use crate::client::Client;
 
 /// Pods that a node takes: the shipped agent's number.
 pub const PODS_MAX: usize = 110;
-/// The label that parts the nodes into ten groups, `0` to `9`.
-pub const TENTH: &str = "scale.podium.dev/tenth";
 
 /// How often a status is joined anew after somebody else has changed the pod meanwhile; as the node does.
 const ATTEMPTS: usize = 5;
@@ -31,6 +33,49 @@ const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846
 #[must_use]
 pub fn name(index: usize) -> String {
     format!("node-{index:05}")
+}
+
+/// The address of the node with this number: one of the loopback's, from which it connects.
+#[must_use]
+pub fn address(index: usize) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + index as u32)
+}
+
+/// What the node with this number and this identity key says of itself when it is enrolled.
+#[must_use]
+pub fn register(index: usize, key: &[u8]) -> Vec<Step> {
+    let (name, node, address) = (name(index), node(index), address(index));
+    let addresses =
+        json!([{"type": "InternalIP", "address": address}, {"type": "Hostname", "address": name}]);
+    let mut status = node["status"].clone();
+    status["addresses"] = addresses.clone();
+    // As random as a key of WireGuard is.
+    let tunnel = json!({"publicKey": STANDARD.encode(Fingerprint::of(key).0), "endpoint": format!("{address}:51820")});
+    let slot = json!({"version": "0.1.0", "digest": format!("sha256:{DIGEST}"), "blessed": true});
+    let machine = json!({"addresses": addresses, "voter": false, "os": {"running": slot}});
+    let patches = [
+        (resources::NODES, None, json!({"metadata": node["metadata"]})),
+        (resources::NODES, Some("status"), json!({"status": status})),
+        (resources::MACHINES, None, json!({"spec": tunnel})),
+        (resources::MACHINES, Some("status"), json!({"status": machine})),
+    ];
+    let step = |(resource, subresource, patch)| Step::Patch {
+        key: ObjectKey::new(resource, "", name.clone()),
+        subresource,
+        patch,
+    };
+    patches.map(step).into()
+}
+
+/// What a node says that is Ready and has room for no pod.
+#[must_use]
+pub fn register_without_room(name: &str) -> Vec<Step> {
+    let room = json!({"cpu": "0", "memory": "0", "pods": "0"});
+    let conditions = node(0)["status"]["conditions"].take();
+    let patch =
+        json!({"status": {"capacity": room, "allocatable": room, "conditions": conditions}});
+    let key = ObjectKey::new(resources::NODES, "", name);
+    vec![Step::Patch { key, subresource: Some("status"), patch }]
 }
 
 /// The Node object of the node with this number: room for all the pods that it takes, and nothing to complain of.
@@ -56,7 +101,6 @@ pub fn node(index: usize) -> Value {
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": {
             "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64",
-            TENTH: (index % 10).to_string(),
         }},
         "spec": {"providerID": format!("podium://{name}")},
         "status": {
@@ -140,35 +184,43 @@ impl Pod {
     /// The API's refusal.
     pub async fn sync(&self, key: &ObjectKey, pipeline: &Pipeline) -> Result<(), Refusal> {
         let api = Client::node(pipeline, &self.node);
+        self.sync_by(key, &api, &api.now().time()).await
+    }
+
+    /// The same by any way to the API, at this time.
+    ///
+    /// # Errors
+    /// The API's refusal.
+    pub async fn sync_by(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), Refusal> {
         let synced = match self.stage {
             Stage::Created | Stage::Running => Ok(()),
-            Stage::Bound => self.start(key, &api).await,
-            Stage::Ending => self.end(key, &api).await,
+            Stage::Bound => self.start(key, api, now).await,
+            Stage::Ending => self.end(key, api).await,
         };
         synced.or_else(|refusal| if refusal.is("NotFound") { Ok(()) } else { Err(refusal) })
     }
 
-    async fn start(&self, key: &ObjectKey, api: &Client) -> Result<(), Refusal> {
+    async fn start(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), Refusal> {
         let mut attempt = 1;
         loop {
             let Some(mut object) = api.get(key).await? else { return Ok(()) };
-            object["status"] = self.running(&object, &api.now().time());
+            object["status"] = self.running(&object, now);
             let step = Step::Update { key: key.clone(), subresource: Some("status"), object };
             match api.call(step).await {
                 Err(refusal) if refusal.is("Conflict") && attempt < ATTEMPTS => attempt += 1,
-                written => return written,
+                written => return written.map(drop),
             }
         }
     }
 
-    async fn end(&self, key: &ObjectKey, api: &Client) -> Result<(), Refusal> {
+    async fn end(&self, key: &ObjectKey, api: &dyn Api) -> Result<(), Refusal> {
         let step = Step::Delete {
             key: key.clone(),
             uid: self.uid.clone(),
             grace_seconds: Some(0),
             propagation: Propagation::Background,
         };
-        api.call(step).await
+        api.call(step).await.map(drop)
     }
 
     /// The status of this pod with all its containers running and ready.

@@ -1,50 +1,59 @@
-//! What leading needs of a machine: its clock, whom it hears, and somebody to tell when there is nothing to do.
+//! What leading needs of a machine: its clock, whom it hears, and somebody to tell how it goes.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, pending};
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
-use podium_control::driver::{Driver, Input};
+use podium_control::driver::{Backlog, Driver, Input};
 use podium_control::health::{Beat, Health, Timings};
 use podium_lead::Surroundings;
-use podium_scale::hollow;
 use podium_types::{Now, ObjectKey};
-use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{broadcast, watch};
+use serde::{Deserialize, Serialize};
 
-/// Heartbeats that the leader has not taken yet; more are lost. The node program has the same limit.
-const WAITING_MAX: usize = 1024;
-
-/// The machine that leads: the first of the hollow nodes.
-pub(crate) struct Leader {
-    beats: broadcast::Sender<Beat>,
-    at_rest: watch::Sender<bool>,
-    has_begun: AtomicBool,
+/// A machine that may lead.
+pub struct Leader {
+    name: String,
+    timings: Timings,
+    beats: Box<dyn Fn() -> BoxStream<'static, Beat> + Send + Sync>,
+    state: Mutex<Leadership>,
 }
 
-impl Default for Leader {
-    fn default() -> Self {
-        Self {
-            beats: broadcast::Sender::new(WAITING_MAX),
-            at_rest: watch::Sender::new(false),
-            has_begun: AtomicBool::new(false),
-        }
-    }
+/// How it goes.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Leadership {
+    /// It leads, and its controllers have nothing to do.
+    pub is_at_rest: bool,
+    /// How often they have begun: by an election, or because they fell behind the store's history.
+    pub beginnings: usize,
+    /// For how long the oldest work has waited, as users are told.
+    pub behind: Duration,
 }
 
 impl Leader {
-    /// A node says that it lives.
-    pub(crate) fn hear(&self, beat: Beat) {
-        // Nobody listens between two terms.
-        let _ = self.beats.send(beat);
+    /// The machine of the Node of this name. `beats` gives those that come from then on.
+    pub fn new(
+        name: &str,
+        timings: Timings,
+        beats: impl Fn() -> BoxStream<'static, Beat> + Send + Sync + 'static,
+    ) -> Self {
+        Self { name: name.to_owned(), timings, beats: Box::new(beats), state: Mutex::default() }
     }
 
-    /// Whether the controllers have nothing to do, now and from now on.
-    pub(crate) fn at_rest(&self) -> watch::Receiver<bool> {
-        self.at_rest.subscribe()
+    /// Of its Node.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// How it goes now.
+    pub fn leadership(&self) -> Leadership {
+        *self.state()
+    }
+
+    fn state(&self) -> MutexGuard<'_, Leadership> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -62,25 +71,16 @@ impl Surroundings for Leader {
     }
 
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
-        if self.has_begun.swap(true, Ordering::Relaxed) {
-            tracing::warn!("the controllers start over: they fell behind the store's history");
-        }
-        let health = Health::new(Timings::default(), &hollow::name(0), now.monotonic);
-        driver.judging(health, now)
+        self.state().beginnings += 1;
+        driver.judging(Health::new(self.timings, &self.name, now.monotonic), now)
     }
 
     fn told(&self) -> BoxStream<'static, Input> {
-        stream::unfold(self.beats.subscribe(), |mut beats| async move {
-            loop {
-                match beats.recv().await {
-                    Ok(beat) => return Some((Input::Heard(beat), beats)),
-                    // Those that come next say the same.
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return None,
-                }
-            }
-        })
-        .boxed()
+        (self.beats)().map(Input::Heard).boxed()
+    }
+
+    fn backlog(&self, backlog: Backlog) {
+        self.state().behind = backlog.behind;
     }
 
     fn unreadable(&self, key: &ObjectKey, reason: &str) {
@@ -88,6 +88,6 @@ impl Surroundings for Leader {
     }
 
     fn at_rest(&self, at_rest: bool) {
-        self.at_rest.send_if_modified(|known| std::mem::replace(known, at_rest) != at_rest);
+        self.state().is_at_rest = at_rest;
     }
 }

@@ -1,18 +1,14 @@
-//! Hollow nodes: what a control plane hears and sees of machines that run pods, without the machines.
+//! The shipped control plane without its machine, and hollow nodes: what it hears and sees of machines that run pods.
 //!
-//! ```text
-//!   program:  store on a disk ◄── pipeline ◄── podium_lead::run        what is measured
-//!                  │ watch            ▲              ▲
-//!                  ▼                  │ calls        │ heartbeats
-//!                  hollow nodes ──────┴──────────────┘               what stands in for machines
-//! ```
+//! The program (`main.rs`) puts thousands of them on it, over the wire, and measures what they cost it. `tests/cost.rs` counts, with a
+//! few and without a clock, what it does for one pod. `examples/hollow.rs` serves it to real clients.
 //!
-//! The program (`main.rs`) puts thousands of them on the shipped control plane and measures what they cost it; `tests/cost.rs`
-//! counts, with a few and without a clock, what the control plane does for one pod.
-//!
-//! Deliberately elsewhere: what nodes cost each other and what follows the store on them (the workers' feed, services, names), and
-//! whether all of it is right, which is the simulator's question.
+//! Deliberately elsewhere: what follows the store on a node (services, names, routes), and whether all of it is right, which is the
+//! simulator's question.
 
 pub mod client;
+pub mod control_plane;
 pub mod hollow;
+pub mod leader;
+pub mod usage;
 pub mod workload;

@@ -1,72 +1,72 @@
-//! `podium-scale`: the shipped control plane in one process, under as many hollow nodes as are asked for.
+//! `podium-scale`: the shipped control plane under as many hollow nodes as are asked for, over the wire that ships.
 //!
 //! ```text
-//!   story ── tasks ──► control_plane (store · pipeline · leader) ◄── nodes
-//!     │                      │ usage                                │ progress
-//!     └── measure ◄──────────┴──────────────────────────────────────┘ ──► report
+//!   story ── orders ──► member, member, member ◄══ TLS: beats, feeds, calls ══ nodes, nodes, …      processes
+//!     │                    │ /proc                                                │ what they have seen
+//!     └── measure ◄────────┴──────────────────────────────────────────────────────┘ ──► report
 //! ```
 
-mod control_plane;
-mod latency;
-mod leader;
+mod cluster;
 mod measure;
+mod member;
 mod nodes;
+mod process;
 mod report;
 mod story;
-mod usage;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
-use clap::Parser;
-use podium_scale::client::Client;
-use podium_scale::hollow::PODS_MAX;
+use anyhow::{Context as _, ensure};
+use clap::{Parser, ValueEnum as _};
 use tracing_subscriber::EnvFilter;
 
-use control_plane::ControlPlane;
-use measure::{Figures, Observer};
-use nodes::Nodes;
-use story::{Cluster, Story};
-
-/// The first step of the first Deployment, the same whatever it grows to.
-const FIRST_PODS: usize = 1000;
-/// Places on every node that the first Deployment leaves to the stories.
-const PLACES_LEFT: usize = 30;
+use cluster::{Cluster, Size};
+use report::Report;
+use story::{Story, Teller};
 
 /// Measures what a big cluster costs the control plane.
 #[derive(Debug, Parser)]
 #[command(name = "podium-scale")]
 struct Options {
-    /// Hollow nodes.
-    #[arg(long, default_value_t = 1_000, value_parser = at_least_two)]
-    nodes: usize,
-    /// Pods of the first Deployment in the end.
-    #[arg(long, default_value_t = 10_000)]
-    pods: usize,
-    /// What happens then, in this order.
+    /// Hollow nodes: a cluster for each number.
+    #[arg(long, default_value = "100,1000,5000,10000", value_delimiter = ',', value_parser = nodes)]
+    nodes: Vec<usize>,
+    /// Members of the store: all those clusters for each number.
+    #[arg(long, default_value = "1", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..=7))]
+    members: Vec<u8>,
+    /// What happens, in this order. If nothing is said: all of it, but `fill` only to the largest cluster.
     #[arg(long, value_enum, value_delimiter = ',')]
     stories: Vec<Story>,
+    /// Pods of the story `pods`.
+    #[arg(long)]
+    pods: Option<usize>,
+    /// All timings so many times slower, as `timings.factor` makes them: for a machine that cannot carry the heartbeats of both ends.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    factor: u32,
     /// How many seconds the idle cluster is looked at.
     #[arg(long, default_value = "10", value_parser = seconds)]
     idle: Duration,
     /// How many seconds any one wait may take.
-    #[arg(long, default_value = "600", value_parser = seconds)]
+    #[arg(long, default_value = "400", value_parser = seconds)]
     deadline: Duration,
-    /// Where the store is kept meanwhile: on the disk that is to be measured.
+    /// Where the stores are kept meanwhile: on the disk that is to be measured.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     folder: PathBuf,
+    /// Where tables, plots and their data are kept. Rows of earlier runs stay there until they are measured again.
+    #[arg(long, default_value = ".podium/scale")]
+    report: PathBuf,
 }
 
 fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
     text.parse().map(Duration::from_secs)
 }
 
-/// One leads, and is never taken for dead.
-fn at_least_two(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|nodes| *nodes >= 2).ok_or_else(|| "not a number from 2".to_owned())
+/// A rack needs others to be replaced on, and each node an address.
+fn nodes(text: &str) -> Result<usize, String> {
+    let nodes = text.parse().ok().filter(|nodes| (10..=30_000).contains(nodes));
+    nodes.ok_or_else(|| "not a number from 10 to 30000".to_owned())
 }
 
 fn main() -> ExitCode {
@@ -77,7 +77,12 @@ fn main() -> ExitCode {
         .with_ansi(false)
         .with_writer(std::io::stderr)
         .init();
-    match run(&Options::parse()) {
+    let ended = match std::env::args().nth(1).as_deref() {
+        Some(member::ROLE) => member::run(),
+        Some(nodes::ROLE) => nodes::run(),
+        Some(_) | None => run(&Options::parse()),
+    };
+    match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("podium-scale: {error:#}");
@@ -86,51 +91,48 @@ fn main() -> ExitCode {
     }
 }
 
+/// A cluster in which a story fails is given up, and the next is measured all the same.
 fn run(options: &Options) -> anyhow::Result<()> {
-    let room = options.nodes * (PODS_MAX - PLACES_LEFT);
-    ensure!(options.pods <= room, "{} nodes have room for {room} pods", options.nodes);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let plane = ControlPlane::start(&options.folder)?;
-    let nodes = Nodes::start(options.nodes, &plane)?;
-    let told = runtime.block_on(tell(options, &plane, &nodes));
-    nodes.stop();
-    plane.stop();
-    told
-}
-
-async fn tell(options: &Options, plane: &ControlPlane, nodes: &Nodes) -> anyhow::Result<()> {
-    let admin = Client::admin(&plane.pipeline);
-    let observer = Observer {
-        store: Arc::clone(&plane.store),
-        at_rest: plane.leader.at_rest(),
-        progress: nodes.progress(),
-        api: admin.clone(),
-        patience: options.deadline,
-    };
-    let cluster = Cluster { observer: &observer, nodes, admin };
-    observer.settle().await?;
-    println!("{}", report::head());
-    show(&cluster.join().await?)?;
-    let first = options.pods.min(FIRST_PODS);
-    show(&cluster.scale(0, first).await?)?;
-    if options.pods > first {
-        show(&cluster.scale(first, options.pods).await?)?;
+    let (mut report, mut failures) = (Report::open(&options.report)?, 0);
+    for members in &options.members {
+        for nodes in &options.nodes {
+            let size = Size { members: (*members).into(), nodes: *nodes, factor: options.factor };
+            println!("\n{}", report::head(size.members, size.nodes));
+            if let Err(error) = tell(options, size, &mut report) {
+                eprintln!("podium-scale: {error:#}");
+                failures += 1;
+            }
+        }
     }
-    for story in &options.stories {
-        show(&cluster.tell(*story).await?)?;
-    }
-    println!("{}", observer.rest(options.idle).await?);
-    let tainted = observer.progress.borrow().tainted;
-    ensure!(tainted == 0, "{tainted} living nodes were taken for dead");
+    println!("\n{}\nTables and plots are in {}.", report.tables(), options.report.display());
+    ensure!(failures == 0, "{failures} of the clusters have failed");
     Ok(())
 }
 
-/// Pods that are missing end the run: nothing after them would tell anything.
-fn show(figures: &Figures) -> anyhow::Result<()> {
-    println!("{figures}");
-    let Figures { task, missing, .. } = figures;
-    ensure!(*missing == 0, "{missing} of {} pods do not run at the deadline", task.pods);
+fn tell(options: &Options, size: Size, report: &mut Report) -> anyhow::Result<()> {
+    let cluster = Cluster::start(size, &options.folder, options.deadline)?;
+    let (pods, idle) = (options.pods, options.idle);
+    let (mut teller, mut doubted) = (Teller { cluster, pods, idle, rest: Default::default() }, 0);
+    for story in Story::FIRST.into_iter().chain(stories(options, size)) {
+        if let Some(mut figures) = teller.tell(story).with_context(|| story.name())? {
+            if size.factor > 1 {
+                figures.notes.push(format!("timings × {}", size.factor));
+            }
+            println!("{}", report::progress(&figures));
+            doubted = figures.doubted;
+            report.add(figures)?;
+        }
+    }
+    ensure!(doubted == 0, "{doubted} living nodes were doubted, or taken for dead");
     Ok(())
+}
+
+fn stories(options: &Options, size: Size) -> Vec<Story> {
+    let is_largest = options.nodes.iter().max() == Some(&size.nodes);
+    let all = Story::value_variants().iter().filter(|story| is_largest || **story != Story::Fill);
+    let asked =
+        if options.stories.is_empty() { all.copied().collect() } else { options.stories.clone() };
+    asked.into_iter().filter(|story| !Story::FIRST.contains(story)).collect()
 }
 
 #[cfg(test)]

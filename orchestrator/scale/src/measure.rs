@@ -1,168 +1,138 @@
-//! What a task costs the control plane: from the moment it is given until the controllers have nothing left to do.
+//! What something costs the control plane: from the moment it is asked for until nothing more follows from it.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
-use podium_scale::client::Client;
-use podium_store::StoreHandle;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use podium_scale::usage::Processor;
+use serde::{Deserialize, Serialize};
 
-use crate::latency::{Latency, Probe};
-use crate::nodes::Progress;
-use crate::usage::{self, Processor};
+use crate::cluster::{Cluster, Sight, Spent};
+use crate::member::{Latency, Order};
 
-/// The controllers are at rest when for so long they had nothing to do and nobody wrote: a few of the moments between a write and
-/// what follows from it, on a machine that is busy with others.
-const QUIET: Duration = Duration::from_millis(300);
-
-/// What users want done.
-pub(crate) struct Task {
-    /// In the report.
-    pub(crate) name: String,
-    /// How many pods it starts.
-    pub(crate) pods: usize,
-    /// By how many things its cost is divided: pods, if it starts any.
-    pub(crate) things: usize,
-}
-
-/// What it took.
+/// One row of the tables. Processor time and writes are for each of the things that the row counts.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Figures {
-    /// What was to be done.
-    pub(crate) task: Task,
-    /// Until all pods ran.
-    pub(crate) wall: Duration,
-    /// Pods bound per second, until all were.
-    pub(crate) binding_rate: f64,
-    /// Pods that did not run at the deadline.
-    pub(crate) missing: usize,
-    /// Processor time until the controllers were at rest.
+    pub(crate) members: usize,
+    pub(crate) nodes: usize,
+    /// Which rows of different runs are the same.
+    pub(crate) story: String,
+    /// What happened, for people.
+    pub(crate) title: String,
+    /// Until it was done.
+    pub(crate) wall_seconds: f64,
+    /// Until all pods were bound.
+    pub(crate) bound_per_second: Option<f64>,
+    /// Of all members.
     pub(crate) processor: Processor,
-    /// Transactions committed until then, without those of the probe.
-    pub(crate) writes: u64,
-    /// Of the creation of a ConfigMap, until all pods ran.
-    pub(crate) latency: Latency,
-    /// Memory of the process afterwards.
-    pub(crate) resident_mib: u64,
-    /// Living nodes that were ever taken for dead.
-    pub(crate) tainted: usize,
+    /// The same, less what they take of as much time at rest.
+    pub(crate) beyond_rest: Processor,
+    /// Of the member that has spent most.
+    pub(crate) busiest_milliseconds: f64,
+    pub(crate) hollow_milliseconds: f64,
+    /// Committed transactions, without those of the probe.
+    pub(crate) writes: f64,
+    /// Of the creation of a ConfigMap meanwhile.
+    pub(crate) latency: Option<Latency>,
+    /// Of the largest member afterwards, and at most so far.
+    pub(crate) resident_mib: [u64; 2],
+    /// Living nodes that were ever doubted, or taken for dead.
+    pub(crate) doubted: usize,
+    pub(crate) notes: Vec<String>,
 }
 
-/// What a cluster costs that has nothing to do.
-pub(crate) struct Rest {
-    /// For how long it was looked at.
-    pub(crate) span: Duration,
-    /// Processor time meanwhile.
-    pub(crate) processor: Processor,
-    /// Transactions committed meanwhile.
-    pub(crate) writes: u64,
+/// A measurement that is under way.
+pub(crate) struct Stopwatch<'a> {
+    cluster: &'a Cluster,
+    /// How it was at the beginning.
+    pub(crate) before: Sight,
+    spent: Spent,
+    begun: Instant,
+    is_probed: bool,
+    /// What is known so far.
+    pub(crate) figures: Figures,
 }
 
-/// Looks at the control plane from outside.
-pub(crate) struct Observer {
-    /// The store.
-    pub(crate) store: Arc<dyn StoreHandle>,
-    /// Whether the controllers have nothing to do.
-    pub(crate) at_rest: watch::Receiver<bool>,
-    /// How far pods have come.
-    pub(crate) progress: watch::Receiver<Progress>,
-    /// Where the probe creates its ConfigMaps.
-    pub(crate) api: Client,
-    /// How long any one wait may take.
-    pub(crate) patience: Duration,
-}
-
-/// Everything that counts up.
-struct Sample {
-    at: Instant,
-    processor: Processor,
-    revision: u64,
-    progress: Progress,
-}
-
-impl Observer {
-    /// Gives a task, and waits until its pods run and the controllers are at rest. Pods that do not run at the deadline are a
-    /// figure, too.
-    ///
-    /// # Errors
-    /// The task could not be given, or the controllers find no rest.
-    pub(crate) async fn measure(
-        &self,
-        task: Task,
-        give: impl Future<Output = anyhow::Result<()>>,
-    ) -> anyhow::Result<Figures> {
-        let probe = Probe::start(&self.api);
-        let before = self.sample()?;
-        let deadline = before.at + self.patience;
-        timeout_at(deadline, give).await.with_context(|| format!("{}: too slow", task.name))??;
-        let Progress { bound, running, .. } = before.progress;
-        self.reach(deadline, |progress| progress.bound >= bound + task.pods).await;
-        let binding = before.at.elapsed();
-        self.reach(deadline, |progress| progress.running >= running + task.pods).await;
-        let wall = before.at.elapsed();
-        let latency = probe.stop().await?;
-        let progress = *self.progress.borrow();
-        let missing = (running + task.pods).saturating_sub(progress.running);
-        if missing == 0 {
-            self.settle().await?;
-        }
-        let after = self.sample()?;
-        Ok(Figures {
-            task,
-            wall,
-            binding_rate: (progress.bound - bound) as f64 / binding.as_secs_f64(),
-            missing,
-            processor: after.processor - before.processor,
-            writes: (after.revision - before.revision).saturating_sub(latency.count as u64),
-            latency,
-            resident_mib: usage::resident_mib()?,
-            tainted: after.progress.tainted,
-        })
+impl<'a> Stopwatch<'a> {
+    pub(crate) fn start(cluster: &'a Cluster) -> anyhow::Result<Self> {
+        let (before, spent) = (cluster.look(&[])?, cluster.spent()?);
+        let (begun, figures) = (Instant::now(), Figures::default());
+        Ok(Self { cluster, before, spent, begun, is_probed: false, figures })
     }
 
-    /// Looks on for a while.
-    pub(crate) async fn rest(&self, span: Duration) -> anyhow::Result<Rest> {
-        self.settle().await?;
-        let before = self.sample()?;
-        tokio::time::sleep(span).await;
-        let after = self.sample()?;
-        Ok(Rest {
-            span: after.at - before.at,
-            processor: after.processor - before.processor,
-            writes: after.revision - before.revision,
-        })
+    /// Others make small writes until it is done.
+    pub(crate) fn probed(cluster: &'a Cluster) -> anyhow::Result<Self> {
+        let watch = Self { is_probed: true, ..Self::start(cluster)? };
+        cluster.ask::<()>(&Order::Probe)?;
+        Ok(watch)
     }
 
-    /// Waits until the controllers are at rest.
-    pub(crate) async fn settle(&self) -> anyhow::Result<()> {
-        let settled = async {
-            let mut at_rest = self.at_rest.clone();
-            loop {
-                let revision = self.store.local().revision();
-                at_rest.wait_for(|at_rest| *at_rest).await?;
-                let disturbed = timeout(QUIET, at_rest.wait_for(|at_rest| !at_rest)).await.is_ok();
-                if !disturbed && self.store.local().revision() == revision {
-                    return Ok(());
-                }
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// Waits until so many more pods than at the beginning are bound, and run. `meanwhile` is shown each look.
+    pub(crate) fn await_pods(
+        &mut self,
+        pods: usize,
+        mut meanwhile: impl FnMut(&Sight, Duration) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (before, begun) = (&self.before.nodes, self.begun);
+        let rate = &mut self.figures.bound_per_second;
+        let what = format!("{} pods have run", before.running + pods);
+        self.cluster.until(&what, |sight| {
+            meanwhile(sight, begun.elapsed())?;
+            if sight.nodes.bound >= before.bound + pods {
+                rate.get_or_insert_with(|| pods as f64 / begun.elapsed().as_secs_f64());
             }
-        };
-        timeout(self.patience, settled).await.context("the controllers find no rest")?
+            Ok(sight.nodes.running >= before.running + pods)
+        })
     }
 
-    /// Waits until pods have come so far, or the deadline is there.
-    async fn reach(&self, deadline: Instant, is_reached: impl Fn(&Progress) -> bool) {
-        let mut progress = self.progress.clone();
-        // Which of both, the caller sees in the progress.
-        let _ = timeout_at(deadline, progress.wait_for(is_reached)).await;
+    /// What was asked for is there; what follows from it still counts.
+    pub(crate) fn done(&mut self) -> anyhow::Result<()> {
+        self.figures.wall_seconds = self.elapsed().as_secs_f64();
+        if std::mem::take(&mut self.is_probed) {
+            self.figures.latency = Some(self.cluster.ask(&Order::EndProbe)?);
+        }
+        Ok(())
     }
 
-    fn sample(&self) -> anyhow::Result<Sample> {
-        Ok(Sample {
-            at: Instant::now(),
-            processor: Processor::spent()?,
-            revision: self.store.local().revision().0,
-            progress: *self.progress.borrow(),
+    /// `rest` is what the members take of a second in which nothing happens.
+    pub(crate) fn stop(
+        self,
+        title: String,
+        things: f64,
+        rest: Processor,
+    ) -> anyhow::Result<Figures> {
+        let (cluster, mut figures) = (self.cluster, self.figures);
+        let (spent, seconds) = (cluster.spent()?, self.begun.elapsed().as_secs_f64());
+        let after = cluster.look(&[])?;
+        let each = spent.members.iter().zip(&self.spent.members).map(|(now, then)| *now - *then);
+        let all = each.clone().fold(Processor::default(), |all, one| all + one);
+        let probes = figures.latency.map_or(0, |latency| latency.count as u64);
+        let writes = (after.revision() - self.before.revision()).saturating_sub(probes);
+        let again =
+            |before: usize, after: usize, first: usize| after.saturating_sub(before.max(first));
+        match again(self.before.beginnings(), after.beginnings(), 1) {
+            0 => {}
+            times => figures.notes.push(format!("the controllers began anew {times} times")),
+        }
+        match again(self.before.nodes.wholes, after.nodes.wholes, cluster.size.nodes) {
+            0 => {}
+            feeds => figures.notes.push(format!("{feeds} feeds began anew")),
+        }
+        Ok(Figures {
+            members: cluster.size.members,
+            nodes: cluster.size.nodes,
+            title,
+            processor: all.times(1.0 / things),
+            beyond_rest: (all - rest.times(seconds)).times(1.0 / things),
+            busiest_milliseconds: each.map(Processor::total).fold(0.0, f64::max) / things,
+            hollow_milliseconds: (spent.hollow - self.spent.hollow) / things,
+            writes: writes as f64 / things,
+            resident_mib: cluster.resident_mib()?,
+            doubted: after.most(|look| look.doubted),
+            ..figures
         })
     }
 }

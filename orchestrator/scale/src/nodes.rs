@@ -1,185 +1,154 @@
-//! All hollow nodes together: they say that they live, answer for their pods, and count how far pods have come.
+//! A process of hollow nodes. Each has a key and an address of its own, and one connection to each voter, on which it beats, follows
+//! its share and answers for its pods as a worker does.
 //!
-//! ```text
-//!   thread "beats"   each node every Timings::beat ──► the leader
-//!   thread "nodes"   the store's watch ──► progress
-//!                                     └──► what nodes have to do ──► calls of the API
-//! ```
-//!
-//! Beats have a thread that does nothing else: nodes are machines of their own, and one that has much to do is not late for that.
+//! They share the machine with what is measured, so they are cheap: of what all nodes are told they unpack nothing.
 
-mod follow;
+mod node;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
-use std::time::Instant;
 
-use futures::StreamExt as _;
-use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use podium_api::Pipeline;
-use podium_control::health::{Beat, Timings};
-use podium_control::node_lifecycle::taint;
-use podium_scale::hollow::{self, Pod, Stage};
-use podium_store::{Record, StoreHandle};
-use podium_types::ObjectKey;
-use podium_types::kind::resources;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use podium_control::health::Timings;
+use podium_peer::{NodeKey, Pace};
+use podium_scale::usage;
+use podium_uplink::heartbeat::beats_apart;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tokio::sync::Semaphore;
+use tokio::task::AbortHandle;
 
-use crate::control_plane::ControlPlane;
-use crate::leader::Leader;
-use follow::follow;
+use crate::member::Whereabouts;
+use node::Node;
 
-/// The beats of all nodes are spread over their interval in so many parts, as those of machines are.
-const BEAT_PARTS: u32 = 30;
-/// Calls of nodes that are under way at once; more would only wait in the API.
-const CALLS_MAX: usize = 64;
+/// The argument that makes the program one.
+pub(crate) const ROLE: &str = "nodes";
+/// Connections of one process: it has 20,000 descriptors where this was first measured.
+pub(crate) const CONNECTIONS_MAX: usize = 15_000;
+/// Handshakes at once. Machines would each have a processor for theirs; here more would only take each other's time.
+const DIALLING: usize = 256;
 
-/// How far pods have come since the beginning, those that are gone too.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Progress {
-    /// Pods that were bound to a node.
-    pub(crate) bound: usize,
-    /// Pods that ran.
-    pub(crate) running: usize,
-    /// Nodes that were taken for dead while they said that they lived.
-    pub(crate) tainted: usize,
+/// Its first order; the answer is the nodes' public keys.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Begin {
+    /// Their numbers.
+    pub(crate) nodes: std::ops::Range<usize>,
+    /// Of the whole cluster.
+    pub(crate) machines: usize,
+    pub(crate) factor: u32,
+    pub(crate) voters: Vec<Whereabouts>,
 }
 
-/// See the module.
-pub(crate) struct Nodes {
-    state: Arc<State>,
+/// What it is told to do.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Order {
+    /// All come to life at once.
+    Live,
+    /// The answer is a [`Tally`], which tells of these Deployments.
+    Look(Vec<String>),
+    /// Those from this number on say and do nothing any more. The answer is how many pods ran on them, by their Deployments.
+    Die(usize),
+}
+
+/// What the nodes have seen since they began.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Tally {
+    /// Pods that were bound to them, those that are gone too.
+    pub(crate) bound: usize,
+    /// Pods that they were told run, likewise.
+    pub(crate) running: usize,
+    /// The same of the Deployments that were asked about.
+    pub(crate) running_of: Vec<usize>,
+    /// How often a node was told its whole share.
+    pub(crate) wholes: usize,
+    /// How often a voter has first answered a node's beat.
+    pub(crate) greetings: usize,
+    /// Bytes of feeds.
+    pub(crate) bytes: u64,
+    /// The revision that all living nodes have come to; none if none lives.
+    pub(crate) revision: Option<u64>,
+}
+
+/// What the nodes of a process have in common.
+struct Site {
+    voters: Vec<Whereabouts>,
+    timings: Timings,
+    pace: Pace,
+    beats_apart: u32,
+    dialling: Semaphore,
+    seen: Mutex<Seen>,
+}
+
+#[derive(Default)]
+struct Seen {
+    tally: Tally,
+    /// By the names of Deployments.
+    running: HashMap<String, usize>,
+}
+
+struct Nodes {
+    site: Arc<Site>,
+    /// Each with what it is doing.
+    living: Vec<(Arc<Node>, Vec<AbortHandle>)>,
     runtime: Runtime,
 }
 
-struct State {
-    count: usize,
-    /// Who says and does nothing any more.
-    silent: Mutex<BTreeSet<String>>,
-    progress: watch::Sender<Progress>,
+/// Is a process of nodes until the input ends.
+pub(crate) fn run() -> anyhow::Result<()> {
+    crate::process::obey(Nodes::begin, Nodes::carry_out)
+}
+
+impl Site {
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Nodes {
-    /// Starts the nodes. They have no Node objects yet.
-    pub(crate) fn start(count: usize, plane: &ControlPlane) -> anyhow::Result<Self> {
-        let state = Arc::new(State {
-            count,
-            silent: Mutex::default(),
-            progress: watch::Sender::new(Progress::default()),
+    fn begin(Begin { nodes, machines, factor, voters }: Begin) -> anyhow::Result<(Self, Value)> {
+        let site = Arc::new(Site {
+            voters,
+            timings: Timings::default().scaled(factor),
+            pace: Pace::default().slower(factor),
+            beats_apart: beats_apart(machines),
+            dialling: Semaphore::new(DIALLING),
+            seen: Mutex::default(),
         });
-        let (beating, leader) = (Arc::clone(&state), Arc::clone(&plane.leader));
-        thread::Builder::new().name("beats".to_owned()).spawn(move || beating.beat(&leader))?;
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("nodes")
-            .enable_all()
-            .build()?;
-        let (seen, changed) = mpsc::unbounded();
-        runtime.spawn(watch_pods(Arc::clone(&state), Arc::clone(&plane.store), seen));
-        runtime.spawn(watch_nodes(Arc::clone(&state), Arc::clone(&plane.store)));
-        runtime.spawn(sync_pods(Arc::clone(&state), plane.pipeline.clone(), changed));
-        Ok(Self { state, runtime })
+        let (mut living, mut keys) = (Vec::new(), Vec::new());
+        for index in nodes {
+            let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
+            living.push((Node::new(index, &key, &site)?, Vec::new()));
+            keys.push(key.public().to_vec());
+        }
+        Ok((Self { site, living, runtime: usage::runtime(usage::NODES, 1)? }, json!(keys)))
     }
 
-    /// How many there are.
-    pub(crate) fn count(&self) -> usize {
-        self.state.count
-    }
-
-    /// How far pods have come, now and from now on.
-    pub(crate) fn progress(&self) -> watch::Receiver<Progress> {
-        self.state.progress.subscribe()
-    }
-
-    /// The node of this name says and does nothing from now on.
-    pub(crate) fn silence(&self, name: String) {
-        self.state.silent().insert(name);
-    }
-
-    /// The nodes do nothing more, and what they have under way is given up.
-    pub(crate) fn stop(self) {
-        drop(self.runtime);
-    }
-}
-
-impl State {
-    fn silent(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Beats for all nodes until the process ends.
-    fn beat(&self, leader: &Leader) {
-        let pause = Timings::default().beat / BEAT_PARTS;
-        let mut next = Instant::now();
-        for part in (0..BEAT_PARTS as usize).cycle() {
-            for index in (part..self.count).step_by(BEAT_PARTS as usize) {
-                let from = hollow::name(index);
-                if !self.silent().contains(&from) {
-                    // A leader passes over what others than voters hear, and there is one voter.
-                    leader.hear(Beat { from, ready: true, hears: Default::default() });
+    fn carry_out(&mut self, order: Order) -> anyhow::Result<Value> {
+        Ok(match order {
+            Order::Live => {
+                let _there = self.runtime.enter();
+                for (node, tasks) in &mut self.living {
+                    *tasks = node.live();
                 }
+                Value::Null
             }
-            next += pause;
-            thread::sleep(next.saturating_duration_since(Instant::now()));
-        }
-    }
-}
-
-/// A pod that has come a stage further, which may ask something of its node.
-type Changed = (ObjectKey, Pod);
-
-async fn watch_pods(
-    state: Arc<State>,
-    store: Arc<dyn StoreHandle>,
-    seen: UnboundedSender<Changed>,
-) {
-    let mut known: HashMap<Arc<str>, Stage> = HashMap::new();
-    let see = |key: &Arc<str>, record: Option<&Record>| {
-        let Some(pod) = record.and_then(|record| Pod::read(&record.value)) else {
-            known.remove(key);
-            return;
-        };
-        let before = known.insert(Arc::clone(key), pod.stage).unwrap_or(Stage::Created);
-        if pod.stage <= before {
-            return;
-        }
-        state.progress.send_modify(|progress| {
-            progress.bound += usize::from(before < Stage::Bound);
-            progress.running += usize::from(pod.stage == Stage::Running);
-        });
-        if let Some(key) = ObjectKey::parse(key) {
-            // The other end is dropped only with everything.
-            let _ = seen.unbounded_send((key, pod));
-        }
-    };
-    follow(store, &resources::PODS, see).await;
-}
-
-async fn watch_nodes(state: Arc<State>, store: Arc<dyn StoreHandle>) {
-    let mut tainted = BTreeSet::new();
-    let see = |key: &Arc<str>, record: Option<&Record>| {
-        let text = record.and_then(|record| std::str::from_utf8(&record.value).ok());
-        let unreachable = text.is_some_and(|text| text.contains(taint::UNREACHABLE));
-        let name = key.rsplit('/').next().unwrap_or_default();
-        if unreachable && !state.silent().contains(name) && tainted.insert(name.to_owned()) {
-            tracing::warn!(node = name, "a living node is taken for dead");
-            state.progress.send_modify(|progress| progress.tainted = tainted.len());
-        }
-    };
-    follow(store, &resources::NODES, see).await;
-}
-
-async fn sync_pods(state: Arc<State>, pipeline: Pipeline, changed: UnboundedReceiver<Changed>) {
-    let (state, pipeline) = (&state, &pipeline);
-    changed
-        .for_each_concurrent(CALLS_MAX, |(key, pod)| async move {
-            if state.silent().contains(&pod.node) {
-                return;
+            Order::Look(deployments) => {
+                let revision = self.living.iter().map(|(node, _)| node.revision()).min();
+                let seen = self.site.seen();
+                let running = |name| seen.running.get(name).copied().unwrap_or_default();
+                let running_of = deployments.iter().map(running).collect();
+                json!(Tally { running_of, revision, ..seen.tally.clone() })
             }
-            if let Err(refusal) = pod.sync(&key, pipeline).await {
-                tracing::warn!(%key, node = pod.node, %refusal, "a node cannot answer for its pod");
+            Order::Die(first) => {
+                let mut pods: HashMap<String, usize> = HashMap::new();
+                for (node, tasks) in self.living.extract_if(.., |(node, _)| node.index >= first) {
+                    tasks.iter().for_each(AbortHandle::abort);
+                    for deployment in node.deployments() {
+                        *pods.entry(deployment).or_default() += 1;
+                    }
+                }
+                json!(pods)
             }
         })
-        .await;
+    }
 }

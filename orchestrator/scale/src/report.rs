@@ -1,68 +1,206 @@
-//! The figures as a table: a line for each task, printed when it is done.
+//! The figures as tables in Markdown, and as plots. They are kept in a folder, so that several runs add up to one report.
 
-use std::fmt;
-use std::time::Duration;
+mod plot;
 
-use crate::measure::{Figures, Rest};
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
 
-/// What stands above the lines of [`Figures`].
-pub(crate) fn head() -> String {
-    format!(
-        "Processor time and writes: for each pod, or node that joins. p50, p99: what the creation of a ConfigMap takes meanwhile.\n\n\
-         {:34} {:>7} {:>8} {:>10} {:>9} {:>10} {:>7} {:>7} {:>7} {:>8} {:>8}",
-        "",
-        "wall s",
-        "bound/s",
-        "leader ms",
-        "store ms",
-        "others ms",
-        "writes",
-        "p50 ms",
-        "p99 ms",
-        "RSS MiB",
-        "tainted",
-    )
+use anyhow::Context as _;
+use podium_scale::usage::PARTS;
+
+use crate::measure::Figures;
+use crate::story::Story;
+use plot::Plot;
+
+const DATA: &str = "figures.json";
+const TABLES: &str = "figures.md";
+
+/// The file of a plot, what it shows, of which story, and how that is found in a row.
+type Plotted = (&'static str, &'static str, Story, fn(&Figures) -> Option<f64>);
+
+const PLOTS: [Plotted; 5] = [
+    ("pod", "A pod until it runs: ms of processor", Story::Pods, |it| Some(it.beyond_rest.total())),
+    ("binding", "Pods bound a second", Story::Pods, |it| it.bound_per_second),
+    ("endpoint", "An endpoint is told to all: ms of processor", Story::Endpoint, |it| {
+        Some(it.beyond_rest.total())
+    }),
+    ("idle", "Idle, with heartbeats: % of a core of the busiest member", Story::Idle, |it| {
+        Some(it.busiest_milliseconds)
+    }),
+    ("memory", "Memory in the end: MiB of the largest member", Story::Idle, |it| {
+        Some(it.resident_mib[0] as f64)
+    }),
+];
+
+/// All rows so far.
+pub(crate) struct Report {
+    folder: PathBuf,
+    rows: Vec<Figures>,
 }
 
-fn milliseconds(span: Duration) -> f64 {
-    span.as_secs_f64() * 1e3
-}
-
-impl fmt::Display for Figures {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let things = self.task.things.max(1) as f64;
-        let each = |spent: Duration| milliseconds(spent) / things;
-        let rate = match self.task.pods {
-            0 => "–".to_owned(),
-            _ => format!("{:.0}", self.binding_rate),
+impl Report {
+    /// With what earlier runs have left in a folder.
+    pub(crate) fn open(folder: &Path) -> anyhow::Result<Self> {
+        fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+        let file = folder.join(DATA);
+        let rows = match fs::read(&file) {
+            Ok(json) => {
+                serde_json::from_slice(&json).with_context(|| file.display().to_string())?
+            }
+            Err(_) => Vec::new(),
         };
-        write!(
-            f,
-            "{:34} {:7.2} {rate:>8} {:10.2} {:9.2} {:10.2} {:7.2} {:7.1} {:7.1} {:8} {:8}",
-            self.task.name,
-            self.wall.as_secs_f64(),
-            each(self.processor.leader),
-            each(self.processor.store),
-            each(self.processor.others),
-            self.writes as f64 / things,
-            milliseconds(self.latency.p50),
-            milliseconds(self.latency.p99),
-            self.resident_mib,
-            self.tainted,
-        )
+        Ok(Self { folder: folder.to_owned(), rows })
+    }
+
+    /// In the place of the same story of a cluster as large. All files are written anew.
+    pub(crate) fn add(&mut self, row: Figures) -> anyhow::Result<()> {
+        let is_same = |it: &&mut Figures| size(it) == size(&row) && it.story == row.story;
+        match self.rows.iter_mut().find(is_same) {
+            Some(same) => *same = row,
+            None => self.rows.push(row),
+        }
+        self.rows.sort_by_key(size);
+        fs::write(self.folder.join(DATA), serde_json::to_vec_pretty(&self.rows)?)?;
+        fs::write(self.folder.join(TABLES), self.tables())?;
+        for (file, title, story, value) in PLOTS {
+            let mut plot = Plot::new(title);
+            for row in self.rows.iter().filter(|row| row.story == story.name()) {
+                plot.add(&members(row.members), row.nodes, value(row));
+            }
+            fs::write(self.folder.join(format!("scale-{file}.svg")), plot.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// One for each cluster, and one of all at rest.
+    pub(crate) fn tables(&self) -> String {
+        let mut text = String::new();
+        let (idle, busy): (Vec<_>, Vec<_>) = self.rows.iter().partition(|row| is_idle(row));
+        for rows in busy.chunk_by(|one, other| size(one) == size(other)) {
+            let lines: Vec<String> = rows.iter().map(|row| line(row)).collect();
+            // Writing to a string does not fail.
+            let _ =
+                writeln!(text, "{}\n{}\n", head(rows[0].members, rows[0].nodes), lines.join("\n"));
+        }
+        let columns =
+            ["", "all", &PARTS.join(" | "), "busiest member", "hollow", "writes/s", "MiB"];
+        let lines: Vec<String> = idle.iter().map(|row| idle_line(row)).collect();
+        text + &table("At rest: percent of one core", &columns) + "\n" + &lines.join("\n") + "\n"
     }
 }
 
-impl fmt::Display for Rest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.span.as_secs_f64();
-        let percent = |spent: Duration| spent.as_secs_f64() / seconds * 100.0;
-        let (leader, store) = (percent(self.processor.leader), percent(self.processor.store));
-        write!(
-            f,
-            "idle for {seconds:.0} s: {:.1} % of a core (leader {leader:.1}, store {store:.1}), {:.1} writes/s",
-            leader + store,
-            self.writes as f64 / seconds,
-        )
+/// What stands above the lines of a cluster.
+pub(crate) fn head(count: usize, nodes: usize) -> String {
+    let columns = [
+        " | wall s | bound/s | ms each | beyond rest",
+        &PARTS.join(" | "),
+        "busiest member | hollow | writes | p50, p99 ms | MiB (most) | doubted | notes",
+    ];
+    table(&format!("{nodes} nodes, {}", members(count)), &columns)
+}
+
+fn table(title: &str, columns: &[&str]) -> String {
+    let columns = columns.join(" | ");
+    format!("### {title}\n\n| {columns} |\n|{}", "---|".repeat(columns.split('|').count()))
+}
+
+/// What is printed when a story has been told.
+pub(crate) fn progress(row: &Figures) -> String {
+    if is_idle(row) {
+        format!("percent of a core, as in the last table: {}", idle_line(row))
+    } else {
+        line(row)
+    }
+}
+
+fn line(row: &Figures) -> String {
+    let milliseconds = |span: std::time::Duration| number(span.as_secs_f64() * 1e3);
+    let latency =
+        row.latency.map(|it| format!("{}, {}", milliseconds(it.p50), milliseconds(it.p99)));
+    let cells = [
+        row.title.clone(),
+        number(row.wall_seconds),
+        row.bound_per_second.map_or_else(|| "–".to_owned(), number),
+        number(row.processor.total()),
+        format!("**{}**", number(row.beyond_rest.total())),
+        row.beyond_rest.0.map(number).join(" | "),
+        [row.busiest_milliseconds, row.hollow_milliseconds, row.writes].map(number).join(" | "),
+        latency.unwrap_or_else(|| "–".to_owned()),
+        format!("{} ({})", row.resident_mib[0], row.resident_mib[1]),
+        row.doubted.to_string(),
+        row.notes.join("; "),
+    ];
+    format!("| {} |", cells.join(" | "))
+}
+
+fn idle_line(row: &Figures) -> String {
+    let cells = [
+        format!("{} nodes, {}: {}", row.nodes, members(row.members), row.title),
+        format!("**{}**", number(row.processor.total())),
+        row.processor.0.map(number).join(" | "),
+        [row.busiest_milliseconds, row.hollow_milliseconds, row.writes * 10.0]
+            .map(number)
+            .join(" | "),
+        row.resident_mib[0].to_string(),
+    ];
+    format!("| {} |", cells.join(" | "))
+}
+
+fn is_idle(row: &Figures) -> bool {
+    [Story::Rest, Story::Idle].iter().any(|story| story.name() == row.story)
+}
+
+fn size(row: &Figures) -> (usize, usize) {
+    (row.members, row.nodes)
+}
+
+fn members(count: usize) -> String {
+    format!("{count} member{}", if count == 1 { "" } else { "s" })
+}
+
+/// With as many digits as mean something.
+fn number(value: f64) -> String {
+    let digits = [100.0, 10.0, 1.0].iter().filter(|least| value < **least).count();
+    format!("{value:.digits$}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_add_up_to_tables_whose_rows_fit_their_heads() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let told = [
+            (100, Story::Pods, 1.0),
+            (100, Story::Idle, 1.0),
+            (10, Story::Pods, 1.0),
+            (100, Story::Pods, 7.0),
+        ];
+        for (nodes, story, wall_seconds) in told {
+            let row = Figures {
+                members: 1,
+                nodes,
+                story: story.name(),
+                wall_seconds,
+                ..Figures::default()
+            };
+            Report::open(folder.path()).expect("opened").add(row).expect("added");
+        }
+        let tables = fs::read_to_string(folder.path().join(TABLES)).expect("written");
+        let tables: Vec<&str> = tables.split("### ").skip(1).collect();
+        assert!(
+            tables.len() == 3
+                && tables[0].starts_with("10 nodes")
+                && tables[1].contains("| 7.00 |")
+        );
+        for table in tables {
+            let widths = table.lines().map(|line| line.matches('|').count());
+            let widths: Vec<usize> = widths.filter(|width| *width > 0).collect();
+            assert_eq!(widths, [widths[0]; 3], "{table}");
+        }
+        let plot = fs::read_to_string(folder.path().join("scale-pod.svg")).expect("drawn");
+        assert!(plot.matches("<circle").count() == 2 && !plot.contains("NaN"), "{plot}");
     }
 }

@@ -1,150 +1,341 @@
-//! What happens to the cluster, one thing after the other.
+//! What happens to a cluster, one thing after the other.
 
-use anyhow::{Context as _, ensure};
+use std::time::Duration;
+
+use anyhow::ensure;
 use clap::ValueEnum;
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use podium_api::client::Refusal;
-use podium_scale::client::Client;
-use podium_scale::hollow::{self, Pod, Stage};
-use podium_scale::workload::{deploy, key};
+use podium_scale::usage::Processor;
+use podium_scale::workload::{self, NAMESPACE, deploy};
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, Propagation, Step};
+use podium_types::{GroupResource, ObjectKey, Propagation, Step};
 use serde_json::{Value, json};
 
-use crate::measure::{Figures, Observer, Task};
-use crate::nodes::Nodes;
+use crate::cluster::Cluster;
+use crate::measure::{Figures, Stopwatch};
+use crate::member::Order;
 
-/// The Deployment that is scaled.
+/// The first Deployment.
 const WEB: &str = "web";
-/// The one whose pods must be spread evenly.
+/// Those with a pod on each node, which finds no place when its node dies.
 const SPREAD: &str = "spread";
-/// Pods of each Deployment where there are many.
-const PODS_EACH: usize = 10;
-/// Machines that join, and users who create Deployments, at the same time.
-const AT_ONCE: usize = 4;
+const APART: &str = "apart";
+/// Where the Services are, and the one whose endpoint changes.
+const SHOP: &str = "shop";
+const CHANGING: &str = "changing";
+/// Users who call at the same time.
+const AT_ONCE: usize = 16;
+/// What is too small to be measured once is done so often.
+const TIMES: usize = 10;
+/// Deployments that are asked for in one moment.
+const BURSTS: usize = 20;
+/// For each node, in a cluster that is full.
+const PODS_EACH: usize = 30;
+/// For so long the cluster is looked at to learn what it takes at rest.
+const FIRST_REST: Duration = Duration::from_secs(4);
 
-/// What can happen after the first Deployment has its pods. Those that start pods start one for each node, if nothing else is said.
+/// What can happen. The first four always do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Story {
-    /// As many Deployments as there are nodes, of ten pods each.
-    Deployments,
-    /// A Deployment whose pods must be spread evenly over all nodes.
-    Spread,
-    /// A Deployment whose pods may run on a tenth of the nodes.
-    Selector,
-    /// A pod is deleted and replaced.
+    /// The nodes get their Machines and Nodes.
+    #[value(hide = true)]
+    Enrol,
+    /// All connect at once, and are told their shares.
+    #[value(hide = true)]
+    Connect,
+    /// The controllers begin.
+    #[value(hide = true)]
+    Lead,
+    /// Nothing happens, and there are no pods.
+    #[value(hide = true)]
+    Rest,
+    /// A Deployment gets ten pods for each node, up to 30,000.
+    Pods,
+    /// One of them is deleted and replaced; after `pods`.
     Death,
-    /// A node falls silent, and its pods run elsewhere.
-    Silence,
+    /// A Deployment with a pod for each node, to be spread evenly over all.
+    Spread,
+    /// One as large, no two of whose pods may be on one node.
+    Apart,
+    /// As many Deployments as there are nodes, up to 2,000, of ten pods each.
+    Deployments,
+    /// As many Services as there are nodes, each with an endpoint.
+    Services,
+    /// An endpoint of one of them changes, and all nodes are told; after `services`.
+    Endpoint,
+    /// Twenty Deployments are asked for in one moment: thirty pods for each node, up to 30,000.
+    Overload,
+    /// The cluster grows to thirty pods for each node.
+    Fill,
+    /// Nothing happens.
+    Idle,
+    /// A tenth of the nodes, up to 100, fall silent, and their pods run elsewhere.
+    Rack,
 }
 
 /// What stories happen to.
-pub(crate) struct Cluster<'a> {
-    /// Measures what they cost.
-    pub(crate) observer: &'a Observer,
-    /// The nodes.
-    pub(crate) nodes: &'a Nodes,
-    /// The administrator.
-    pub(crate) admin: Client,
+pub(crate) struct Teller {
+    pub(crate) cluster: Cluster,
+    /// Of the first Deployment, if it is not to have the usual number.
+    pub(crate) pods: Option<usize>,
+    /// How long the idle cluster is looked at.
+    pub(crate) idle: Duration,
+    /// What the members take of a second in which nothing happens, once that is known.
+    pub(crate) rest: Processor,
 }
 
-impl Cluster<'_> {
-    /// The nodes get their Node objects.
-    pub(crate) async fn join(&self) -> anyhow::Result<Figures> {
-        let nodes = self.nodes.count();
-        let task = Task { name: format!("{nodes} nodes join"), pods: 0, things: nodes };
-        let join = stream::iter(0..nodes).map(Ok);
-        let join = join.try_for_each_concurrent(AT_ONCE, |index| self.join_one(index));
-        self.observer.measure(task, async { join.await.context("join") }).await
-    }
+impl Story {
+    pub(crate) const FIRST: [Self; 4] = [Self::Enrol, Self::Connect, Self::Lead, Self::Rest];
 
-    /// Tries again while others are faster at taking a range of addresses, as machines do.
-    async fn join_one(&self, index: usize) -> Result<(), Refusal> {
-        loop {
-            let step = Step::Create { resource: resources::NODES, object: hollow::node(index) };
-            match self.admin.call(step).await {
-                Err(refusal) if refusal.is("Conflict") => {}
-                joined => return joined,
-            }
-        }
+    /// As on the command line.
+    pub(crate) fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
+}
 
-    /// The first Deployment gets this many pods, and had that many.
-    pub(crate) async fn scale(&self, from: usize, to: usize) -> anyhow::Result<Figures> {
-        let step = match from {
-            0 => deploy(WEB, to, &Value::Null),
-            _ => {
-                let patch = json!({"spec": {"replicas": to}});
-                Step::Patch { key: key(WEB), subresource: None, patch }
+impl Teller {
+    /// Nothing if there is nothing to tell.
+    pub(crate) fn tell(&mut self, story: Story) -> anyhow::Result<Option<Figures>> {
+        let (nodes, living) = (self.cluster.size.nodes, self.cluster.living);
+        let figures = match story {
+            Story::Enrol => self.enrol(),
+            Story::Connect => self.connect(),
+            Story::Lead => self.lead(),
+            Story::Rest => self.rest(FIRST_REST),
+            Story::Pods => {
+                let pods = self.pods.unwrap_or((10 * nodes).min(30_000));
+                self.start(format!("a Deployment of {pods} pods"), pods, vec![plain(WEB, pods)])
             }
-        };
-        self.start(format!("{from} → {to} pods"), to - from, vec![step]).await
-    }
-
-    /// One of the stories.
-    pub(crate) async fn tell(&self, story: Story) -> anyhow::Result<Figures> {
-        let nodes = self.nodes.count();
-        match story {
-            Story::Deployments => {
-                let deploy = |index| deploy(&format!("app-{index}"), PODS_EACH, &Value::Null);
-                let name = format!("{nodes} Deployments of {PODS_EACH} pods");
-                self.start(name, nodes * PODS_EACH, (0..nodes).map(deploy).collect()).await
-            }
+            Story::Death => self.death(),
             Story::Spread => {
-                let rules = json!({"topologySpreadConstraints": [{
-                    "maxSkew": 1, "topologyKey": "kubernetes.io/hostname",
-                    "whenUnsatisfiable": "DoNotSchedule",
-                    "labelSelector": {"matchLabels": {"app": SPREAD}},
-                }]});
-                let name = format!("{nodes} pods spread over all nodes");
-                self.start(name, nodes, vec![deploy(SPREAD, nodes, &rules)]).await
+                let step = deploy(SPREAD, living, &workload::spread(SPREAD));
+                self.start(format!("{living} pods with required spread"), living, vec![step])
             }
-            Story::Selector => {
-                let rules = json!({"nodeSelector": {hollow::TENTH: "0"}});
-                let name = format!("{nodes} pods on a tenth of the nodes");
-                self.start(name, nodes, vec![deploy("selector", nodes, &rules)]).await
+            Story::Apart => {
+                let step = deploy(APART, living, &workload::apart(APART));
+                self.start(format!("{living} pods with anti-affinity"), living, vec![step])
             }
-            Story::Death => self.kill().await,
-            Story::Silence => self.silence().await,
-        }
+            Story::Deployments => self.deployments("app", nodes.min(2000), 10),
+            Story::Services => self.services(),
+            Story::Endpoint => self.endpoint(),
+            Story::Overload => self.overload(),
+            Story::Fill => {
+                let (pods, _) = self.keys(resources::PODS, None, "")?;
+                match (PODS_EACH * nodes).saturating_sub(pods).div_ceil(1000) {
+                    0 => return Ok(None),
+                    count => self.deployments("fill", count, 1000),
+                }
+            }
+            Story::Idle => self.rest(self.idle),
+            Story::Rack => self.rack(),
+        };
+        Ok(Some(Figures { story: story.name(), ..figures? }))
+    }
+
+    fn enrol(&self) -> anyhow::Result<Figures> {
+        let (cluster, size) = (&self.cluster, self.cluster.size);
+        let mut watch = Stopwatch::start(cluster)?;
+        cluster.ask::<()>(&Order::Enrol(cluster.keys.clone()))?;
+        cluster.until("all members know all machines", |sight| {
+            Ok(sight.members.iter().all(|look| look.machines == size.nodes + size.members))
+        })?;
+        watch.done()?;
+        watch.stop("a node enrols".to_owned(), size.nodes as f64, self.rest)
+    }
+
+    fn connect(&self) -> anyhow::Result<Figures> {
+        let (cluster, size) = (&self.cluster, self.cluster.size);
+        let mut watch = Stopwatch::start(cluster)?;
+        cluster.live()?;
+        cluster.until("all nodes follow, and all voters hear them", |sight| {
+            Ok(sight.nodes.revision > Some(0) && sight.nodes.greetings == size.nodes * size.members)
+        })?;
+        watch.done()?;
+        self.note_bytes(&mut watch, 1)?;
+        watch.stop("a node connects, with all others".to_owned(), size.nodes as f64, self.rest)
+    }
+
+    fn lead(&self) -> anyhow::Result<Figures> {
+        let mut watch = Stopwatch::start(&self.cluster)?;
+        self.cluster.lead()?;
+        self.cluster.settle()?;
+        watch.done()?;
+        let nodes = self.cluster.size.nodes as f64;
+        watch.stop("the controllers begin, for each node".to_owned(), nodes, self.rest)
+    }
+
+    /// Milliseconds of each tenth of a second are percent of a core.
+    fn rest(&mut self, span: Duration) -> anyhow::Result<Figures> {
+        self.cluster.settle()?;
+        let (pods, _) = self.keys(resources::PODS, None, "")?;
+        let mut watch = Stopwatch::start(&self.cluster)?;
+        std::thread::sleep(span);
+        watch.done()?;
+        let tenths = watch.elapsed().as_secs_f64() * 10.0;
+        let figures = watch.stop(format!("idle with {pods} pods"), tenths, Processor::default())?;
+        self.rest = figures.processor.times(10.0);
+        Ok(figures)
+    }
+
+    fn deployments(&self, name: &str, count: usize, each: usize) -> anyhow::Result<Figures> {
+        let steps = (0..count).map(|index| plain(&format!("{name}-{index}"), each)).collect();
+        self.start(format!("{count} Deployments of {each} pods"), count * each, steps)
     }
 
     /// Makes calls that start so many pods.
-    async fn start(&self, name: String, pods: usize, steps: Vec<Step>) -> anyhow::Result<Figures> {
-        let calls = stream::iter(steps).map(Ok);
-        let calls = calls.try_for_each_concurrent(AT_ONCE, |step| self.admin.call(step));
-        let task = Task { name, pods, things: pods };
-        self.observer.measure(task, async { calls.await.context("ask for pods") }).await
+    fn start(&self, title: String, pods: usize, steps: Vec<Step>) -> anyhow::Result<Figures> {
+        let mut watch = Stopwatch::probed(&self.cluster)?;
+        self.cluster.call(steps, AT_ONCE)?;
+        watch.await_pods(pods, |_, _| Ok(()))?;
+        self.finish(watch, title, pods)
     }
 
-    async fn kill(&self) -> anyhow::Result<Figures> {
-        let (key, pod) = self.running().next().context("no pod runs")?;
-        let (uid, propagation) = (pod.uid, Propagation::Background);
-        let step = Step::Delete { key, uid, grace_seconds: None, propagation };
-        self.start("a pod is deleted".to_owned(), 1, vec![step]).await
+    fn finish(
+        &self,
+        mut watch: Stopwatch<'_>,
+        title: String,
+        things: usize,
+    ) -> anyhow::Result<Figures> {
+        watch.done()?;
+        self.cluster.settle()?;
+        watch.stop(title, things as f64, self.rest)
     }
 
-    async fn silence(&self) -> anyhow::Result<Figures> {
-        // Not the first, which leads.
-        let node = hollow::name(self.nodes.count() - 1);
-        // Where pods must be spread evenly, the others have theirs, and this one's waits until the node is back or removed.
-        let may_move = |key: &ObjectKey| !key.name.starts_with(SPREAD);
-        let pods = self.running().filter(|(key, pod)| pod.node == node && may_move(key)).count();
-        ensure!(pods > 0, "no pod runs on {node}");
-        let name = format!("a node with {pods} pods falls silent");
-        let fall_silent = async {
-            self.nodes.silence(node);
+    fn death(&self) -> anyhow::Result<Figures> {
+        let (pods, _) = self.keys(resources::PODS, Some(NAMESPACE), WEB)?;
+        let mut watch = Stopwatch::start(&self.cluster)?;
+        for replaced in 1..=TIMES {
+            let (key, uid) = self.pod(NAMESPACE, WEB)?;
+            let propagation = Propagation::Background;
+            self.cluster
+                .call(vec![Step::Delete { key, uid, grace_seconds: None, propagation }], 1)?;
+            watch.await_pods(replaced, |_, _| Ok(()))?;
+        }
+        let figures = self.finish(watch, format!("one pod of {pods} is replaced"), TIMES)?;
+        let wall_seconds = figures.wall_seconds / TIMES as f64;
+        Ok(Figures { wall_seconds, bound_per_second: None, ..figures })
+    }
+
+    fn services(&self) -> anyhow::Result<Figures> {
+        let count = self.cluster.size.nodes;
+        let backends = [("steady", 1), (CHANGING, 10)];
+        self.cluster.call(vec![workload::namespace(SHOP)], 1)?;
+        self.cluster.settle()?;
+        let steps = backends.map(|(name, pods)| workload::within(SHOP, plain(name, pods)));
+        self.start(String::new(), backends.iter().map(|(_, pods)| pods).sum(), steps.into())?;
+        let steady =
+            (1..count).map(|index| workload::service(&format!("steady-{index}"), "steady"));
+        let steps = steady.chain([workload::service(CHANGING, CHANGING)]);
+        let mut watch = Stopwatch::probed(&self.cluster)?;
+        self.cluster.call(steps.map(|step| workload::within(SHOP, step)).collect(), AT_ONCE)?;
+        self.cluster.until("all nodes have the slices of all Services", |sight| {
+            let (slices, newest) = self.keys(resources::ENDPOINT_SLICES, Some(SHOP), "")?;
+            Ok(slices >= count && sight.nodes.revision >= Some(newest))
+        })?;
+        self.note_bytes(&mut watch, 1)?;
+        self.finish(watch, format!("one of {count} Services is made, and told to all"), count)
+    }
+
+    fn endpoint(&self) -> anyhow::Result<Figures> {
+        let (services, _) = self.keys(resources::SERVICES, Some(SHOP), "")?;
+        let newest = || anyhow::Ok(self.keys(resources::ENDPOINT_SLICES, Some(SHOP), CHANGING)?.1);
+        let (key, _) = self.pod(SHOP, CHANGING)?;
+        let mut watch = Stopwatch::start(&self.cluster)?;
+        let mut times = Vec::new();
+        for ready in ["False", "True"].into_iter().cycle().take(TIMES) {
+            let (before, begun) = (newest()?, watch.elapsed());
+            let patch = json!({"status": {"conditions": [{"type": "Ready", "status": ready}]}});
+            let step = Step::Patch { key: key.clone(), subresource: Some("status"), patch };
+            self.cluster.call(vec![step], 1)?;
+            self.cluster.until("all nodes have the slice that has changed", |sight| {
+                newest().map(|newest| newest > before && sight.nodes.revision >= Some(newest))
+            })?;
+            times.push((watch.elapsed() - begun).as_secs_f64());
+        }
+        watch.figures.notes.push(format!("the first, after a quiet time, in {:.2} s", times[0]));
+        self.note_bytes(&mut watch, TIMES)?;
+        let title = format!("an endpoint of {services} Services changes, and is told to all");
+        let figures = self.finish(watch, title, TIMES)?;
+        Ok(Figures { wall_seconds: figures.wall_seconds / TIMES as f64, ..figures })
+    }
+
+    fn overload(&self) -> anyhow::Result<Figures> {
+        let each = (PODS_EACH * self.cluster.size.nodes).min(30_000) / BURSTS;
+        let names: Vec<String> = (0..BURSTS).map(|index| format!("burst-{index}")).collect();
+        let mut watch = Stopwatch::probed(&self.cluster)?;
+        self.cluster.call(names.iter().map(|name| plain(name, each)).collect(), 1)?;
+        let (mut whole, mut behind) = ([None; BURSTS], Duration::ZERO);
+        watch.await_pods(each * BURSTS, |sight, elapsed| {
+            behind = behind.max(sight.most(|look| look.leadership.behind));
+            let running = self.cluster.look(&names)?.nodes.running_of;
+            for (whole, _) in whole.iter_mut().zip(running).filter(|(_, pods)| *pods >= each) {
+                whole.get_or_insert(elapsed.as_secs_f64());
+            }
             Ok(())
-        };
-        self.observer.measure(Task { name, pods, things: pods }, fall_silent).await
+        })?;
+        let [oldest, middle, newest] =
+            [0, BURSTS / 2, BURSTS - 1].map(|at| whole[at].unwrap_or_default());
+        watch.figures.notes.extend([
+            format!("the oldest, the middle and the newest ran after {oldest:.1}, {middle:.1} and {newest:.1} s"),
+            format!("users were told of up to {:.1} s behind", behind.as_secs_f64()),
+        ]);
+        let title = format!("overload: {BURSTS} Deployments of {each} pods at once");
+        self.finish(watch, title, each * BURSTS)
     }
 
-    fn running(&self) -> impl Iterator<Item = (ObjectKey, Pod)> {
-        let view = self.observer.store.local();
-        let prefix = ObjectKey::prefix(&resources::PODS, None);
-        let pods = view
-            .range(&prefix)
-            .filter_map(|record| Some((ObjectKey::parse(&record.key)?, Pod::read(&record.value)?)));
-        pods.filter(|(_, pod)| pod.stage == Stage::Running).collect::<Vec<_>>().into_iter()
+    fn rack(&mut self) -> anyhow::Result<Figures> {
+        let rack = (self.cluster.living / 10).clamp(1, 100);
+        self.cluster.living -= rack;
+        let dead = self.cluster.size.nodes - self.cluster.living;
+        let mut watch = Stopwatch::probed(&self.cluster)?;
+        let lost = self.cluster.silence()?.into_iter();
+        let pods = lost.filter(|(of, _)| of != SPREAD && of != APART).map(|(_, pods)| pods).sum();
+        ensure!(pods > 0, "no pod ran on the last {rack} nodes");
+        let (mut first, mut all) = (None, None);
+        let mut notice = |known: usize, elapsed: Duration| {
+            first = first.or((known > dead - rack).then_some(elapsed));
+            all = all.or((known >= dead).then_some(elapsed));
+            all.is_some()
+        };
+        watch.await_pods(pods, |sight, elapsed| {
+            notice(sight.most(|look| look.dead), elapsed);
+            Ok(())
+        })?;
+        self.cluster.until("all nodes of the rack are taken for dead", |sight| {
+            Ok(notice(sight.most(|look| look.dead), watch.elapsed()))
+        })?;
+        let [first, all] = [first, all].map(|at| at.unwrap_or_default().as_secs_f64());
+        // Nothing can be bound before anything is noticed.
+        let rate = &mut watch.figures.bound_per_second;
+        *rate = rate.map(|rate| pods as f64 / (pods as f64 / rate - first).max(0.01));
+        watch.figures.notes.push(format!("noticed after {first:.1} to {all:.1} s"));
+        self.finish(watch, format!("{rack} nodes with {pods} pods die"), pods)
     }
+
+    /// How many objects there are whose names begin so, and the revision of the newest.
+    fn keys(
+        &self,
+        resource: GroupResource,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> anyhow::Result<(usize, u64)> {
+        self.cluster.ask(&Order::Keys(ObjectKey::prefix(&resource, namespace) + name))
+    }
+
+    /// A pod of a Deployment that runs, and its uid.
+    fn pod(&self, namespace: &str, deployment: &str) -> anyhow::Result<(ObjectKey, String)> {
+        let prefix = ObjectKey::prefix(&resources::PODS, Some(namespace)) + deployment;
+        let (name, uid): (String, String) = self.cluster.ask(&Order::Pod(prefix))?;
+        Ok((ObjectKey::new(resources::PODS, namespace, name), uid))
+    }
+
+    fn note_bytes(&self, watch: &mut Stopwatch<'_>, times: usize) -> anyhow::Result<()> {
+        let bytes = self.cluster.look(&[])?.nodes.bytes - watch.before.nodes.bytes;
+        let each = bytes as f64 / (self.cluster.living * times) as f64 / 1000.0;
+        watch.figures.notes.push(format!("{each:.1} kB to each node"));
+        Ok(())
+    }
+}
+
+fn plain(name: &str, pods: usize) -> Step {
+    deploy(name, pods, &Value::Null)
 }

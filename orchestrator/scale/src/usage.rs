@@ -1,65 +1,99 @@
-//! What this process takes of the machine: processor time by part, and memory.
+//! What a process takes of the machine: processor time by the names of its threads, and memory.
 
 use std::fs;
-use std::ops::Sub;
-use std::time::Duration;
+use std::ops::{Add, Sub};
 
 use anyhow::{Context as _, ensure};
+use serde::{Deserialize, Serialize};
 
-/// The name of the leader's thread.
-pub(crate) const LEADER: &str = "leader";
-/// The names of the store's threads begin with this, those of its disk too.
-pub(crate) const STORE: &str = "store";
+/// The controllers and their calls.
+pub const LEADER: &str = "leader";
+/// Consensus and its transport, applying, log and snapshots. The names of the disk's threads begin so, too.
+pub const STORE: &str = "store";
+/// The one reader that routes what happens to the feeds, and the others that follow the store on a voter.
+pub const FEEDS: &str = "feeds";
+/// The connections of nodes: their beats, what they are told, and the API's work for their calls.
+pub const NODES: &str = "nodes";
+/// The API's work for users.
+pub const USERS: &str = "users";
+/// All parts of the control plane. Threads of other names only look on.
+pub const PARTS: [&str; 5] = [LEADER, STORE, FEEDS, NODES, USERS];
 
-/// Processor time, by what it was spent on.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Processor {
-    /// The controllers and their calls.
-    pub(crate) leader: Duration,
-    /// Consensus, applying, log and snapshots.
-    pub(crate) store: Duration,
-    /// Everybody else: hollow nodes and users, with the API's work for their calls.
-    pub(crate) others: Duration,
-}
+/// Milliseconds of processor time, for each of [`PARTS`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Processor(pub [f64; PARTS.len()]);
 
 impl Processor {
-    /// What has been spent since the process began.
-    pub(crate) fn spent() -> anyhow::Result<Self> {
-        let mut spent = Self::default();
-        for thread in fs::read_dir("/proc/self/task")? {
+    /// What the process of this id has spent since it began.
+    ///
+    /// # Errors
+    /// It has ended, or the kernel does not count.
+    pub fn spent(process: u32) -> anyhow::Result<Self> {
+        let (mut spent, mut is_counted) = (Self::default(), false);
+        for thread in fs::read_dir(format!("/proc/{process}/task"))? {
             let thread = thread?.path();
             let read = |file: &str| fs::read_to_string(thread.join(file));
             // One that has just ended is not there any more.
             let (Ok(name), Ok(times)) = (read("comm"), read("schedstat")) else { continue };
-            let part = match name.trim_end() {
-                LEADER => &mut spent.leader,
-                name if name.starts_with(STORE) => &mut spent.store,
-                _ => &mut spent.others,
-            };
-            let nanoseconds = times.split(' ').next().and_then(|text| text.parse().ok());
-            *part += Duration::from_nanos(nanoseconds.unwrap_or_default());
+            let nanoseconds = times.split(' ').next().and_then(|text| text.parse::<f64>().ok());
+            is_counted |= nanoseconds.is_some_and(|it| it > 0.0);
+            if let Some(part) = PARTS.iter().position(|part| name.starts_with(part)) {
+                spent.0[part] += nanoseconds.unwrap_or_default() / 1e6;
+            }
         }
-        ensure!(!spent.others.is_zero(), "this kernel does not count (/proc/PID/schedstat)");
+        ensure!(is_counted, "process {process} has ended, or /proc/PID/schedstat is empty");
         Ok(spent)
+    }
+
+    /// Of all parts.
+    #[must_use]
+    pub fn total(self) -> f64 {
+        self.0.iter().sum()
+    }
+
+    /// Each part so many times.
+    #[must_use]
+    pub fn times(self, factor: f64) -> Self {
+        Self(self.0.map(|part| part * factor))
     }
 }
 
+impl Add for Processor {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(std::array::from_fn(|part| self.0[part] + other.0[part]))
+    }
+}
+
+/// No part is less than nothing.
 impl Sub for Processor {
     type Output = Self;
 
-    fn sub(self, before: Self) -> Self {
-        Self {
-            leader: self.leader.saturating_sub(before.leader),
-            store: self.store.saturating_sub(before.store),
-            others: self.others.saturating_sub(before.others),
-        }
+    fn sub(self, other: Self) -> Self {
+        Self(std::array::from_fn(|part| (self.0[part] - other.0[part]).max(0.0)))
     }
 }
 
-/// Memory of this process that is not swapped out.
-pub(crate) fn resident_mib() -> anyhow::Result<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kibibytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    Ok(kibibytes.context("find VmRSS in /proc/self/status")? / 1024)
+/// Memory of a process that is not swapped out: now, and at most so far.
+///
+/// # Errors
+/// It has ended.
+pub fn resident_mib(process: u32) -> anyhow::Result<[u64; 2]> {
+    let status = fs::read_to_string(format!("/proc/{process}/status"))?;
+    let mib = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        let kibibytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+        kibibytes.map(|it| it / 1024).with_context(|| format!("process {process} has no {name}"))
+    };
+    Ok([mib("VmRSS:")?, mib("VmHWM:")?])
+}
+
+/// A runtime whose threads count for a part.
+///
+/// # Errors
+/// There are no threads to be had.
+pub fn runtime(part: &str, threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(threads).thread_name(part).enable_all().build()
 }

@@ -1,17 +1,11 @@
-//! What users ask of a cluster here: Deployments of a small web server.
+//! What users ask of a cluster here: Deployments of a small web server, and Services.
 
+use podium_types::Step;
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, Step};
 use serde_json::{Value, json};
 
 /// Where it all is.
 pub const NAMESPACE: &str = "default";
-
-/// The key of a Deployment.
-#[must_use]
-pub fn key(name: &str) -> ObjectKey {
-    ObjectKey::new(resources::DEPLOYMENTS, NAMESPACE, name)
-}
 
 /// Creates a Deployment of so many pods. `rules` are added to the pods' spec: where they may run.
 #[must_use]
@@ -36,4 +30,47 @@ pub fn deploy(name: &str, replicas: usize, rules: &Value) -> Step {
         },
     });
     Step::Create { resource: resources::DEPLOYMENTS, object }
+}
+
+/// Rules by which the pods of a Deployment must be spread evenly over all nodes.
+#[must_use]
+pub fn spread(name: &str) -> Value {
+    json!({"topologySpreadConstraints": [{
+        "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {"matchLabels": {"app": name}},
+    }]})
+}
+
+/// Rules by which no two of them may be on one node.
+#[must_use]
+pub fn apart(name: &str) -> Value {
+    json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{
+        "topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": name}},
+    }]}}})
+}
+
+/// Creates a Service for the pods of a Deployment.
+#[must_use]
+pub fn service(name: &str, deployment: &str) -> Step {
+    let object = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": NAMESPACE},
+        "spec": {"selector": {"app": deployment}, "ports": [{"port": 80, "targetPort": 8080}]},
+    });
+    Step::Create { resource: resources::SERVICES, object }
+}
+
+/// Creates a namespace.
+#[must_use]
+pub fn namespace(name: &str) -> Step {
+    let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+    Step::Create { resource: resources::NAMESPACES, object }
+}
+
+/// The same creation in another namespace.
+#[must_use]
+pub fn within(namespace: &str, mut step: Step) -> Step {
+    if let Step::Create { object, .. } = &mut step {
+        object["metadata"]["namespace"] = namespace.into();
+    }
+    step
 }

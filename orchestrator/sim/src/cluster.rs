@@ -64,6 +64,8 @@ pub struct Setup {
     pub mistakes: Mistakes,
     /// When logs are cut.
     pub log_limits: LogLimits,
+    /// Whether members encrypt their disks, and change their keys often.
+    pub encrypts: bool,
     /// How long a leader's controllers work on each thing that comes in or is begun.
     pub work: Duration,
 }

@@ -1,9 +1,9 @@
-//! Nodes without a replica that follow the cluster: the shipped `Feed` of a voter and `Intake` and `Mirror` of the node, over a
+//! Nodes without a replica that follow the cluster: the shipped `Feeds` of a voter and `Intake` and `Mirror` of the node, over a
 //! simulated connection.
 //!
 //! ```text
 //!   voter's life              the wire            worker's life
-//!   store ── Feed ── serve ── line ──► session ── Intake ── Mirror ── watcher
+//!   store ─ Feeds ── serve ── line ──► session ── Intake ── Mirror ── watcher
 //!                                                    │                   │
 //!                                                    └──► judge ◄────────┘
 //! ```
@@ -16,11 +16,11 @@ mod line;
 mod watcher;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::rt::AsyncRuntime;
-use podium_api::share::{Feed, PATIENCE, REMINDER, RETRY};
+use podium_api::share::{Detail, Feeds, PATIENCE, REMINDER, RETRY};
 use podium_forming::Standing;
 use podium_store::{HistoryLimits, Intake, Mirror, MirrorNews, Revision, StoreHandle, View};
 
@@ -50,6 +50,8 @@ pub(crate) type Followers = BTreeMap<u16, Follower>;
 pub(crate) struct Follower {
     /// That of its life.
     mirror: Option<Mirror>,
+    /// On a voter, while their reader runs.
+    feeds: Weak<Feeds>,
     /// What they held, until the history is known as far.
     held: VecDeque<Held>,
     /// What the history did not explain when it was known as far.
@@ -108,15 +110,29 @@ fn voters(cluster: &Cluster) -> Vec<u16> {
 
 /// The voter's side of a session.
 async fn serve(cluster: Cluster, voter: u16, node: u16, mut talker: Talker<MirrorNews>) {
-    let Some(store) = cluster.store(voter) else { return };
-    let pipeline = access::pipeline(&cluster, voter, store);
-    let Ok(mut feed) = Feed::open(&pipeline, &name_of(node)).await else { return };
-    while let Ok(news) = feed.next(Sleep::after(REMINDER)).await {
-        let said = SimRuntime::timeout(PATIENCE, talker.say(news)).await;
-        if !matches!(said, Ok(true)) {
-            return;
+    let Some(feeds) = feeds(&cluster, voter) else { return };
+    let Ok(mut feed) = feeds.open(&name_of(node), Detail::Digests).await else { return };
+    while let Ok(telling) = feed.next(Sleep::after(REMINDER)).await {
+        for news in telling.into_news() {
+            let said = SimRuntime::timeout(PATIENCE, talker.say(news)).await;
+            if !matches!(said, Ok(true)) {
+                return;
+            }
         }
     }
+}
+
+/// Those of the voter's present life, in which this is called. Their reader ends with it, or with its store.
+fn feeds(cluster: &Cluster, voter: u16) -> Option<Feeds> {
+    let running = cluster.followers().get(&voter).and_then(|it| it.feeds.upgrade());
+    if let Some(feeds) = running {
+        return Some(Feeds::clone(&feeds));
+    }
+    let feeds = Feeds::new(&access::pipeline(cluster, voter, cluster.store(voter)?));
+    let kept = Arc::new(feeds.clone());
+    cluster.followers().entry(voter).or_default().feeds = Arc::downgrade(&kept);
+    drop(spawn(async move { Feeds::clone(&kept).run(Sleep::after).await }));
+    Some(feeds)
 }
 
 /// The node's side of a session.

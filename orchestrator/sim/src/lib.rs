@@ -42,4 +42,4 @@ mod voters;
 pub mod workload;
 
 pub use mistake::Mistakes;
-pub use run::{Options, Report, USUAL_STEPS, USUAL_TIME, run};
+pub use run::{ENCRYPTED_SEEDS, Options, Report, USUAL_STEPS, USUAL_TIME, run};

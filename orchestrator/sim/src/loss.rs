@@ -176,6 +176,7 @@ fn lose(
             load: Load::Orchestrator,
             mistakes,
             log_limits: LogLimits::default(),
+            encrypts: false,
             work: guarantee.work(),
         };
         let cluster = Cluster::new(nodes, setup);

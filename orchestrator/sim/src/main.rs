@@ -3,6 +3,7 @@
 mod losses;
 mod many;
 mod seeds;
+mod volumes;
 
 use std::process::ExitCode;
 
@@ -34,6 +35,8 @@ enum Command {
     Run(Many),
     /// Puts to the proof what the default timings promise when machines are lost.
     Loss(losses::Losses),
+    /// Runs one replicated volume under all faults, block by block.
+    Volumes(volumes::Volumes),
 }
 
 /// What runs beside the store.
@@ -123,6 +126,7 @@ fn main() -> ExitCode {
     match cli.command {
         Some(Command::Run(many)) => many::run_many(&many),
         Some(Command::Loss(losses)) => losses::run(&losses),
+        Some(Command::Volumes(volumes)) => volumes::run(&volumes),
         None => run_one(&cli.one),
     }
 }

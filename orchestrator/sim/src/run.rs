@@ -27,6 +27,9 @@ pub const USUAL_STEPS: u64 = 3_000;
 /// What a run of [`USUAL_STEPS`] lasts at least, in virtual time.
 pub const USUAL_TIME: Duration = Duration::from_secs(600);
 
+/// From this seed on, members encrypt. That takes other steps on the disk, which would make all lower seeds other runs.
+pub const ENCRYPTED_SEEDS: u64 = 1_000_000_000;
+
 /// The mean time between two steps.
 const STEP: Duration = Duration::from_millis(220);
 
@@ -184,7 +187,10 @@ fn found(options: Options) -> Cluster {
         };
         let (mistakes, log_limits) = (options.mistakes, draw_limits(core, load));
         let work = if load.runs_pods() { draw_work(core) } else { Duration::ZERO };
-        (nodes, Setup { load, mistakes, log_limits, work })
+        (
+            nodes,
+            Setup { load, mistakes, log_limits, encrypts: options.seed >= ENCRYPTED_SEEDS, work },
+        )
     });
     Cluster::new(nodes, setup)
 }

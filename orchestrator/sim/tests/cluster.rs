@@ -71,3 +71,10 @@ fn blank_machines_form_one_cluster_or_say_why_not() {
         holds(options(seed, 0, Load::Forming));
     }
 }
+
+#[test]
+fn members_that_encrypt_and_rotate_their_keys_under_faults_lose_nothing() {
+    for seed in (podium_sim::ENCRYPTED_SEEDS..).take(2) {
+        holds(options(seed, 600, Load::Store));
+    }
+}

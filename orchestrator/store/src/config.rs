@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::bugs::Bugs;
 use crate::history::HistoryLimits;
+use crate::keys::Encryption;
 use crate::member::{FeatureLevel, MemberId};
 
 /// One member's settings.
@@ -17,6 +18,8 @@ pub struct Config {
     pub history: HistoryLimits,
     /// How the log is kept.
     pub log: LogLimits,
+    /// What it takes to encrypt the log and the snapshots.
+    pub encryption: Option<Encryption>,
     /// What this program understands. Only tests set another than [`FeatureLevel::SUPPORTED`]…
     pub supports: FeatureLevel,
     /// …and what it announces, another than [`FeatureLevel::OFFERED`]: they run other versions of this program.
@@ -26,7 +29,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The settings that ship.
+    /// The settings that ship, but for [`Config::encryption`]: when that may begin, only the machine knows.
     #[must_use]
     pub fn new(member: MemberId) -> Self {
         Self {
@@ -34,6 +37,7 @@ impl Config {
             timings: Timings::default(),
             history: HistoryLimits::default(),
             log: LogLimits::default(),
+            encryption: None,
             supports: FeatureLevel::SUPPORTED,
             offers: FeatureLevel::OFFERED,
             bugs: Bugs::NONE,
@@ -81,7 +85,7 @@ impl Default for Timings {
     }
 }
 
-/// How the log is kept.
+/// How the log is kept for a state of up to 8 MiB; see [`LogLimits::for_state`].
 #[derive(Debug, Clone, Copy)]
 pub struct LogLimits {
     /// The size of one file of the log. All of it is reserved at once, so it is also how much of
@@ -94,6 +98,29 @@ pub struct LogLimits {
     pub snapshot_records: u64,
     /// How many records behind a snapshot are kept, for members that are only a little behind.
     pub keep_records: u64,
+}
+
+impl LogLimits {
+    /// Up to this size a state is written whenever the fixed limits say so.
+    const SMALL_STATE_BYTES: u64 = 8 * 1024 * 1024;
+
+    /// The limits for a state of this size: they grow with it. By those that ship, a snapshot is made when the log has half the
+    /// state's bytes. So snapshots cost the disk about twice what was changed, however large the state is, and the log keeps at most half
+    /// as much again in memory; less where it only has the values that the state has too.
+    #[must_use]
+    pub fn for_state(self, state_bytes: u64) -> Self {
+        let grown = |limit: u64| {
+            let bytes = u128::from(state_bytes.max(Self::SMALL_STATE_BYTES));
+            let grown = u128::from(limit) * bytes / u128::from(Self::SMALL_STATE_BYTES);
+            u64::try_from(grown).unwrap_or(u64::MAX)
+        };
+        Self {
+            snapshot_bytes: grown(self.snapshot_bytes),
+            snapshot_records: grown(self.snapshot_records),
+            keep_records: grown(self.keep_records),
+            ..self
+        }
+    }
 }
 
 impl Default for LogLimits {

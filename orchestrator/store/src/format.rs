@@ -9,14 +9,15 @@
 //! never changes: a new shape is a new version beside it, written only once the cluster's feature
 //! level allows it. `tests/golden` holds bytes of every version that must decode for ever.
 //!
-//! Invariant: only types of [`v1`] and its later siblings ([`v2`]) are serialised, never one of openraft's nor
+//! Invariant: only types of [`v1`] and its later siblings ([`v2`], [`v3`]) are serialised, never one of openraft's nor
 //! one that the rest of the crate works with.
 
 pub(crate) mod convert;
 #[cfg(test)]
-mod golden;
+pub(crate) mod golden;
 pub(crate) mod v1;
 pub(crate) mod v2;
+pub(crate) mod v3;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,10 +38,12 @@ pub(crate) enum Kind {
     Committed = 5,
     Vote = 16,
     Damage = 17,
+    Keys = 18,
     SnapshotHead = 32,
     SnapshotRecords = 33,
     SnapshotOutcomes = 34,
     SnapshotEnd = 35,
+    Encrypted = 36,
     AppendRequest = 64,
     VoteRequest = 65,
     SnapshotPart = 66,
@@ -60,10 +63,12 @@ impl Kind {
             5 => Self::Committed,
             16 => Self::Vote,
             17 => Self::Damage,
+            18 => Self::Keys,
             32 => Self::SnapshotHead,
             33 => Self::SnapshotRecords,
             34 => Self::SnapshotOutcomes,
             35 => Self::SnapshotEnd,
+            36 => Self::Encrypted,
             64 => Self::AppendRequest,
             65 => Self::VoteRequest,
             66 => Self::SnapshotPart,

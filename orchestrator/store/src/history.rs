@@ -1,6 +1,6 @@
 //! The recent past of one member: every event since `oldest`, in order.
 //!
-//! Serves watches that start in the past and views of past revisions. Bounded by number and
+//! Serves watches that start in the past and views of past revisions. Bounded by
 //! bytes here, and by time through the leader's `Compact`. Not replicated: a member that was
 //! rebuilt from a snapshot has a shorter past than the others, and says `TooOld` earlier.
 //!
@@ -19,20 +19,27 @@ use crate::watch::WatchEvent;
 const CHECKPOINT_EVENTS: u64 = 1024;
 /// What an event costs besides the value it keeps alive.
 const EVENT_BYTES: usize = 160;
+/// What a record takes of the inner nodes of the map.
+const PLACE_BYTES: usize = 32;
+/// What the events between two copies can make the map copy: each a leaf and some of what is above it.
+const CHECKPOINT_BYTES_MAX: usize = 1024 * 1024;
+/// A history may take this part of what the state does. A cluster writes in proportion to its size, and what it costs a reader to
+/// begin anew is in that proportion too.
+const PART_OF_STATE: usize = 4;
 
 /// How much past a member keeps.
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryLimits {
-    /// At most so many events.
+    /// At most so many events. What ships does not count them; tests do, to see a reader fall behind.
     pub events: usize,
-    /// At most so many bytes of values that only the history keeps alive.
+    /// At most so many bytes that only the history keeps alive, or a quarter of the state's if that is more.
     pub bytes: usize,
 }
 
 impl Default for HistoryLimits {
     /// 10 minutes of a busy small cluster, and at most 8 MiB of the 48 that a control plane has.
     fn default() -> Self {
-        Self { events: 16_384, bytes: 8 * 1024 * 1024 }
+        Self { events: usize::MAX, bytes: 8 * 1024 * 1024 }
     }
 }
 
@@ -97,13 +104,15 @@ impl History {
         }
         let last = self.checkpoints.back().map_or(self.first, |(number, _)| *number);
         if self.end() >= last + CHECKPOINT_EVENTS {
+            self.bytes += checkpoint_cost(view);
             self.checkpoints.push_back((self.end(), view.clone()));
         }
     }
 
-    /// Whether there is more than the limits allow.
-    pub(crate) fn is_over(&self) -> bool {
-        self.events.len() > self.limits.events || self.bytes > self.limits.bytes
+    /// Whether there is more than the limits allow beside this state.
+    pub(crate) fn is_over(&self, state: &View) -> bool {
+        let bytes_max = self.limits.bytes.max(state.bytes() / PART_OF_STATE);
+        self.events.len() > self.limits.events || self.bytes > bytes_max
     }
 
     /// The revision of the oldest event.
@@ -119,8 +128,8 @@ impl History {
         self.first += 1;
         self.bytes -= cost(&event);
         self.oldest = self.oldest.max(event.revision);
-        while self.checkpoints.front().is_some_and(|(end, _)| *end <= self.first) {
-            self.checkpoints.pop_front();
+        while let Some((_, view)) = self.checkpoints.pop_front_if(|(end, _)| *end <= number + 1) {
+            self.bytes -= checkpoint_cost(&view);
         }
         Some((number, event))
     }
@@ -153,4 +162,38 @@ impl History {
 
 fn cost(event: &WatchEvent) -> usize {
     EVENT_BYTES + event.previous.as_ref().map_or(0, |record| record.value.len())
+}
+
+fn checkpoint_cost(view: &View) -> usize {
+    (view.len() * PLACE_BYTES).min(CHECKPOINT_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{MemberId, Mirror, MirrorChange, Record, StoreHandle as _};
+
+    const VALUE_BYTES: usize = 1000;
+
+    /// How many revisions are kept of 3,000 that each replace one of so many values.
+    fn kept(keys: u64) -> u64 {
+        let limits = HistoryLimits { bytes: 100 * VALUE_BYTES, ..HistoryLimits::default() };
+        let (mirror, value) = (Mirror::new(MemberId(1), limits), Bytes::from(vec![0; VALUE_BYTES]));
+        for revision in 1..=keys + 3000 {
+            let (key, at) = ((revision % keys).to_string().into(), Revision(revision));
+            let value = value.clone();
+            let record = Record { key, value, create_revision: at, mod_revision: at, version: 1 };
+            assert!(mirror.apply(at, vec![MirrorChange::Put(Arc::new(record))]));
+        }
+        let status = mirror.status();
+        status.applied.0 - status.oldest.0
+    }
+
+    #[test]
+    fn a_history_is_bounded_by_bytes_and_grows_with_the_state() {
+        assert!((80..100).contains(&kept(10)), "{}", kept(10));
+        assert!((700..1000).contains(&kept(4000)), "{}", kept(4000));
+    }
 }

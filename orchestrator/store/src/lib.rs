@@ -22,6 +22,7 @@
 //! - A read is never older than what was acknowledged before it: `store::read`.
 //! - A watch has no gap, or says so: `replica`.
 //! - Nothing that fails its checksum is served: `format`, `log::recover`, `snapshot`.
+//! - With a key, no record is on the disk in the clear, and none can be read once its key is gone: `keys`.
 //! - A store that was founded anew by a survivor is never mixed with what is left of the old one: `fence`.
 //! - No type of openraft is written to a disk or a wire: `format` owns frozen shapes, whose golden
 //!   bytes are in `tests/golden`.
@@ -41,10 +42,12 @@ mod fence;
 mod format;
 mod handle;
 mod history;
+mod keys;
 mod log;
 mod member;
 mod message;
 mod mirror;
+mod places;
 mod record;
 mod replica;
 mod snapshot;
@@ -63,6 +66,7 @@ pub use error::{StoreError, WatchError};
 pub use fence::era;
 pub use handle::{Role, Standing, Status, StoreHandle};
 pub use history::HistoryLimits;
+pub use keys::{Encryption, KeyStatus, erase};
 pub use member::{FeatureLevel, Member, MemberId, Membership};
 pub use mirror::{Intake, Mirror, MirrorChange, MirrorNews, NewsError};
 pub use openraft::AsyncRuntime;

@@ -28,7 +28,7 @@ pub(crate) mod writer;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use futures::channel::{mpsc, oneshot};
 use openraft::AsyncRuntime;
@@ -56,6 +56,10 @@ pub(crate) enum Job<R: AsyncRuntime> {
     /// Whole files up to this index may go.
     Purge {
         upto: u64,
+    },
+    /// Goes on in a new file, and tells up to which index a purge takes all older ones.
+    Cut {
+        done: oneshot::Sender<u64>,
     },
     Committed {
         position: Position,
@@ -149,6 +153,8 @@ impl Memory {
 pub(crate) struct Shared {
     memory: Mutex<Memory>,
     pub(crate) room: Room,
+    /// Why the disk takes no more of the log, or of the vote.
+    pub(crate) failure: OnceLock<String>,
 }
 
 impl Shared {
@@ -179,7 +185,7 @@ impl<R: AsyncRuntime> fmt::Debug for Log<R> {
 impl<R: AsyncRuntime> Log<R> {
     pub(crate) fn new(memory: Memory, vote: VoteFile) -> (Self, mpsc::UnboundedReceiver<Job<R>>) {
         let (jobs, queue) = mpsc::unbounded();
-        let shared = Arc::new(Shared { memory: Mutex::new(memory), room: Room::default() });
+        let shared = Arc::new(Shared { memory: Mutex::new(memory), ..Shared::default() });
         (Self { shared, jobs, vote: Arc::new(futures::lock::Mutex::new(vote)) }, queue)
     }
 
@@ -235,6 +241,19 @@ impl<R: AsyncRuntime> Log<R> {
         let (done, synced) = oneshot::channel();
         self.send(Job::Sync { done })?;
         synced.await.map_err(|_| std::io::Error::other("the log can no longer be written"))
+    }
+
+    /// Has the log go on in a new file. Tells up to which index [`Log::remove_files`] takes all older ones, unless the writer has ended.
+    pub(crate) fn cut(&self) -> oneshot::Receiver<u64> {
+        let (done, cut) = oneshot::channel();
+        let _ = self.send(Job::Cut { done });
+        cut
+    }
+
+    /// Durably removes the files that hold nothing behind an index which a snapshot covers. Their entries stay in memory.
+    pub(crate) async fn remove_files(&self, upto: u64) -> std::io::Result<()> {
+        self.send(Job::Purge { upto })?;
+        self.sync().await
     }
 
     /// Waits until the log is durable up to this index.

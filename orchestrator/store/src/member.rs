@@ -60,9 +60,14 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// Knows [`Guard::Bytes`](crate::Guard::Bytes).
     pub const BYTE_LIMIT: Self = Self(2);
+    /// Reads a disk that is encrypted. That is each member's own matter, and no cluster has to have this level for it: see
+    /// [`Encryption`](crate::Encryption).
+    pub const ENCRYPTED: Self = Self(3);
+    /// Knows that revisions may [leap](crate::Store::leap). It came with the same version.
+    pub const LEAP: Self = Self(3);
     /// What this program understands.
-    pub const SUPPORTED: Self = Self::BYTE_LIMIT;
-    /// What it announces: `SUPPORTED` of the version two before it. There is none yet that reads less than this one.
+    pub const SUPPORTED: Self = Self::ENCRYPTED;
+    /// What it announces: `SUPPORTED` of the version two before it.
     pub const OFFERED: Self = Self::BYTE_LIMIT;
 }
 

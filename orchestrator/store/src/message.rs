@@ -29,6 +29,8 @@ impl Message {
             | Kind::Committed
             | Kind::Vote
             | Kind::Damage
+            | Kind::Keys
+            | Kind::Encrypted
             | Kind::SnapshotHead
             | Kind::SnapshotRecords
             | Kind::SnapshotOutcomes

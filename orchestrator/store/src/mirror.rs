@@ -71,8 +71,11 @@ impl Mirror {
         let gone = present.range("").filter(|record| !kept.contains(&record.key));
         let mut changes: Vec<MirrorChange> =
             gone.map(|record| MirrorChange::Delete(Arc::clone(&record.key))).collect();
+        // Of some objects a voter tells only a digest, whose revision is when this voter saw it change; another tells the whole.
         let new = records.into_iter().filter(|record| {
-            present.get(&record.key).is_none_or(|known| known.mod_revision != record.mod_revision)
+            present.get(&record.key).is_none_or(|known| {
+                known.mod_revision < record.mod_revision || known.value != record.value
+            })
         });
         changes.extend(new.map(|record| MirrorChange::Put(Arc::new(record))));
         self.apply(revision, changes)
@@ -213,6 +216,17 @@ mod tests {
         let expected = [(delete, "b"), (put, "c"), (put, "d")];
         assert_eq!(seen(&mut watch), expected.map(|(kind, key)| (kind, key.to_owned())));
         assert_eq!(watch.progress(), Revision(20));
+    }
+
+    #[test]
+    fn a_digest_is_told_from_the_whole_and_not_from_itself() {
+        let mirror = mirror();
+        mirror.reset(Revision(9), vec![record("a", 5), record("b", 5)]);
+        let mut watch = mirror.watch("", Revision(9)).expect("a watch");
+        let same = Record { mod_revision: Revision(2), ..record("a", 5) };
+        let whole = Record { value: Bytes::from("all of b"), ..record("b", 5) };
+        mirror.reset(Revision(10), vec![same, whole]);
+        assert_eq!(seen(&mut watch), [(EventKind::Put, "b".to_owned())]);
     }
 
     #[test]

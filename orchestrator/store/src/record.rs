@@ -19,10 +19,12 @@ pub const OPERATION_LIMIT: usize = 1024;
 /// The most bytes of all keys and values of one transaction, so that a log record stays far
 /// below the limit of a frame.
 pub const TRANSACTION_LIMIT_BYTES: usize = 8 * 1024 * 1024;
+/// What is put here, 8 bytes in little-endian order, is the least revision of the transaction that puts it.
+pub(crate) const LEAP_KEY: &str = "/store/leap";
 
 /// A point in the history of the whole cluster.
 ///
-/// Grows by exactly one with every committed transaction; the first is 1, and 0 is the empty
+/// Grows by exactly one with every committed transaction, unless it [leaps](crate::Store::leap); the first is 1, and 0 is the empty
 /// store. It is what the API calls `resourceVersion`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub u64);
@@ -123,6 +125,16 @@ impl Operation {
     pub fn key(&self) -> &Arc<str> {
         match self {
             Self::Put { key, .. } | Self::Delete { key } => key,
+        }
+    }
+
+    /// The revision that it asks for, if it is a leap.
+    pub(crate) fn leap(&self) -> Option<Revision> {
+        match self {
+            Self::Put { key, value } if **key == *LEAP_KEY => {
+                Some(Revision(u64::from_le_bytes(value[..].try_into().ok()?)))
+            }
+            Self::Put { .. } | Self::Delete { .. } => None,
         }
     }
 

@@ -307,7 +307,8 @@ impl Inner {
     /// Forgets what the limits and the last `Compact` allow to be forgotten.
     fn trim(&mut self) {
         let compacted = self.state.compacted;
-        while self.history.front().is_some_and(|front| front <= compacted) || self.history.is_over()
+        while self.history.front().is_some_and(|front| front <= compacted)
+            || self.history.is_over(&self.state.view)
         {
             let Some(revision) = self.history.front() else { break };
             while self.history.front() == Some(revision) {

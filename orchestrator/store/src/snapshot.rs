@@ -7,7 +7,7 @@
 //! Every block is a frame of [`crate::format`] with its own checksum; the last holds one over
 //! all bytes, so that a file from which a whole block is missing is not taken either. A file is
 //! written under another name, synced, and renamed over the last, so there is always one that is
-//! whole. Why it is not a database is in `docs/decisions/0001-own-snapshot-file.md`.
+//! whole. On a member with a key, all that is within [`crate::keys::file`]. Why it is not a database is in `docs/decisions/0001-own-snapshot-file.md`.
 
 pub(crate) mod read;
 #[cfg(test)]
@@ -20,12 +20,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 
 use crate::bugs::{Bug, Bugs};
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile, passes};
 use crate::error::StoreError;
 use crate::format::{self, Frame, v1};
+use crate::keys::Keys;
+use crate::keys::file::Opened;
 use crate::member::{FeatureLevel, MemberId, Membership};
 use crate::state::{Kept, Position, State};
-use read::read;
+use crate::view::View;
+use read::{check, read};
 
 /// The current one.
 const NAME: &str = "snapshot";
@@ -35,6 +38,15 @@ const NEW: &str = "snapshot-new";
 const INCOMING: &str = "snapshot-incoming";
 /// Records are gathered into blocks of about this size, and written in pieces of it.
 const BLOCK_BYTES: usize = 128 * 1024;
+/// A large one is synced whenever it has grown by this much: what waits in the cache, the log's next sync may have to wait for.
+const SYNC_BYTES: u64 = 8 * 1024 * 1024;
+
+/// Adds to a snapshot's file.
+pub(crate) async fn append(file: &dyn DiskFile, offset: u64, bytes: Bytes) -> io::Result<()> {
+    let end = offset + bytes.len() as u64;
+    file.write(offset, bytes).await?;
+    if end / SYNC_BYTES > offset / SYNC_BYTES { file.sync().await } else { Ok(()) }
+}
 
 /// A snapshot on the disk, checked.
 #[derive(Debug, Clone)]
@@ -45,6 +57,8 @@ pub(crate) struct Snapshot {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) bytes: u64,
     pub(crate) level: FeatureLevel,
+    /// The number of the key that its file has.
+    key: Option<u64>,
     /// It stands under the incoming name, not the current one.
     incoming: bool,
 }
@@ -53,12 +67,15 @@ pub(crate) struct Snapshot {
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
+    keys: Arc<Keys>,
     member: MemberId,
     current: Mutex<Option<Snapshot>>,
     /// Held while names change, so that an older snapshot never replaces a newer.
     changing: futures::lock::Mutex<()>,
     /// The file of the current one turned out not to be what was written.
     distrusted: AtomicBool,
+    /// Why the last one could not be written, if it was for no reason that passes.
+    failure: Mutex<Option<String>>,
     bugs: Bugs,
 }
 
@@ -66,7 +83,7 @@ impl Snapshots {
     /// Opens the current snapshot, if there is one. One that fails its checksums is
     /// [`StoreError::Damaged`].
     pub(crate) async fn open(
-        disk: Arc<dyn Disk>,
+        (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
         member: MemberId,
         bugs: Bugs,
     ) -> Result<(Self, Option<State>), StoreError> {
@@ -75,20 +92,28 @@ impl Snapshots {
         let (current, state) = match file {
             None => (None, None),
             Some(file) => {
-                let (state, bytes) = read(&file).await?;
+                let file = keys.open_file(file).await.map_err(failed)?;
+                let (state, bytes) = read(&file.0, &View::default()).await?;
                 (Some(describe(&state, file, bytes, false)), Some(state))
             }
         };
-        let changing = futures::lock::Mutex::new(());
-        let distrusted = AtomicBool::new(false);
-        Ok((Self { disk, member, current: Mutex::new(current), changing, distrusted, bugs }, state))
+        let (current, distrusted) = (Mutex::new(current), AtomicBool::new(false));
+        Ok((Self { current, distrusted, ..Self::damaged((disk, keys), member, bugs) }, state))
     }
 
     /// Without the one that is there: it is damaged, and replaced as soon as there is a state.
-    pub(crate) fn damaged(disk: Arc<dyn Disk>, member: MemberId, bugs: Bugs) -> Self {
-        let changing = futures::lock::Mutex::new(());
-        let distrusted = AtomicBool::new(true);
-        Self { disk, member, current: Mutex::new(None), changing, distrusted, bugs }
+    pub(crate) fn damaged(
+        (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
+        member: MemberId,
+        bugs: Bugs,
+    ) -> Self {
+        let (changing, distrusted) = (futures::lock::Mutex::new(()), AtomicBool::new(true));
+        let (current, failure) = Default::default();
+        Self { disk, keys, member, current, changing, distrusted, failure, bugs }
+    }
+
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Has the current snapshot written again from memory.
@@ -101,9 +126,10 @@ impl Snapshots {
     }
 
     /// The members, from a snapshot that is damaged elsewhere.
-    pub(crate) async fn peek_membership(disk: &dyn Disk) -> Result<Option<Membership>, StoreError> {
+    pub(crate) async fn peek_membership(&self) -> Result<Option<Membership>, StoreError> {
         let failed = |error| StoreError::disk("opening the snapshot", error);
-        let Some(file) = disk.open(NAME).await.map_err(failed)? else { return Ok(None) };
+        let Some(file) = self.disk.open(NAME).await.map_err(failed)? else { return Ok(None) };
+        let (file, _) = self.keys.open_file(file).await.map_err(failed)?;
         let bytes = file.read(0, BLOCK_BYTES).await.map_err(failed)?;
         let head = Frame::read(&bytes).and_then(|frame| frame.decode::<v1::SnapshotHead>());
         Ok(head.ok().map(|head| head.membership.into()))
@@ -113,15 +139,31 @@ impl Snapshots {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Whether its file is as one would be that is written now.
+    pub(crate) fn has_current_key(&self, snapshot: &Snapshot) -> bool {
+        snapshot.key == self.keys.current().map(|key| key.number())
+    }
+
     /// Writes a state down and makes it the current snapshot, unless that is newer. Durable when
     /// it returns. A full disk leaves the current one.
     pub(crate) async fn write(&self, state: &State) -> io::Result<Snapshot> {
         let _changing = self.changing.lock().await;
-        let newer = self.current().filter(|current| current.applied >= state.applied);
-        if let Some(current) = newer.filter(|_| !self.is_distrusted()) {
-            return Ok(current);
+        let stays = |current: &Snapshot| {
+            let serves = !self.is_distrusted() && self.has_current_key(current);
+            current.applied > state.applied || (current.applied == state.applied && serves)
+        };
+        match self.current().filter(stays) {
+            Some(current) => Ok(current),
+            None => self.replace(state).await,
         }
+    }
+
+    /// With `changing` held.
+    async fn replace(&self, state: &State) -> io::Result<Snapshot> {
         let written = self.write_new(state).await;
+        let failure = written.as_ref().err().filter(|error| !passes(error));
+        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
+            failure.map(ToString::to_string);
         if written.is_err() {
             // The room it took is needed; if even that fails, the next one replaces it.
             let _ = self.disk.remove(NEW).await;
@@ -133,37 +175,42 @@ impl Snapshots {
         Ok(snapshot)
     }
 
-    async fn write_new(&self, state: &State) -> io::Result<(Arc<dyn DiskFile>, u64)> {
-        let file = self.disk.create(NEW).await?;
-        let bytes = Output::new(&file, self.bugs).state(self.member, state).await?;
-        file.sync().await?;
+    async fn write_new(&self, state: &State) -> io::Result<(Opened, u64)> {
+        let file = self.keys.begin_file(self.disk.create(NEW).await?).await?;
+        let bytes = Output::new(&file.0, self.bugs).state(self.member, state).await?;
+        file.0.sync().await?;
         self.disk.rename(NEW, NAME).await?;
         self.disk.sync_names().await?;
         Ok((file, bytes))
     }
 
     /// Begins one that arrives.
-    pub(crate) async fn begin_incoming(&self) -> io::Result<Arc<dyn DiskFile>> {
-        self.disk.create(INCOMING).await
+    pub(crate) async fn begin_incoming(&self) -> io::Result<Opened> {
+        self.keys.begin_file(self.disk.create(INCOMING).await?).await
     }
 
     /// Checks one that has arrived, and makes its bytes durable.
-    pub(crate) async fn finish_incoming(
-        &self,
-        file: Arc<dyn DiskFile>,
-    ) -> Result<Snapshot, StoreError> {
-        file.sync().await.map_err(|error| StoreError::disk("syncing a snapshot", error))?;
-        let (state, bytes) = read(&file).await?;
+    pub(crate) async fn finish_incoming(&self, file: Opened) -> Result<Snapshot, StoreError> {
+        file.0.sync().await.map_err(|error| StoreError::disk("syncing a snapshot", error))?;
+        let (state, bytes) = check(&file.0).await?;
         Ok(describe(&state, file, bytes, true))
     }
 
-    /// Makes a snapshot that arrived the current one and returns its state.
-    pub(crate) async fn install(&self, mut snapshot: Snapshot) -> Result<State, StoreError> {
+    /// Makes a snapshot that arrived the current one and returns its state, which shares with `known` what has not changed.
+    pub(crate) async fn install(
+        &self,
+        mut snapshot: Snapshot,
+        known: &View,
+    ) -> Result<State, StoreError> {
         let _changing = self.changing.lock().await;
-        let (state, _) = read(&snapshot.file).await?;
+        let (state, _) = read(&snapshot.file, known).await?;
         let newer = self.current().is_none_or(|current| current.applied < snapshot.applied);
-        if snapshot.incoming && newer {
-            let failed = |error| StoreError::disk("installing a snapshot", error);
+        let failed = |error| StoreError::disk("installing a snapshot", error);
+        if snapshot.incoming && newer && !self.has_current_key(&snapshot) {
+            // It began to arrive before there was a new key, and its own may be gone by the next start.
+            self.disk.remove(INCOMING).await.map_err(failed)?;
+            self.replace(&state).await.map_err(failed)?;
+        } else if snapshot.incoming && newer {
             self.disk.rename(INCOMING, NAME).await.map_err(failed)?;
             self.disk.sync_names().await.map_err(failed)?;
             snapshot.incoming = false;
@@ -177,7 +224,7 @@ impl Snapshots {
     }
 }
 
-fn describe(state: &State, file: Arc<dyn DiskFile>, bytes: u64, incoming: bool) -> Snapshot {
+fn describe(state: &State, (file, key): Opened, bytes: u64, incoming: bool) -> Snapshot {
     Snapshot {
         applied: state.applied,
         membership_position: state.membership_position,
@@ -185,6 +232,7 @@ fn describe(state: &State, file: Arc<dyn DiskFile>, bytes: u64, incoming: bool) 
         file,
         bytes,
         level: state.level,
+        key,
         incoming,
     }
 }
@@ -266,7 +314,7 @@ impl<'a> Output<'a> {
         self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
         let offset = self.offset;
         self.offset += bytes.len() as u64;
-        self.file.write(offset, bytes).await
+        append(&**self.file, offset, bytes).await
     }
 }
 

@@ -212,6 +212,10 @@ impl State {
 
     fn commit(&mut self, operations: &[Operation], bugs: Bugs) -> (Outcome, Vec<Arc<WatchEvent>>) {
         let mut revision = self.view.revision.next();
+        if let Some(least) = operations.iter().find_map(Operation::leap) {
+            revision = revision.max(least);
+            self.compacted = revision;
+        }
         if bugs.has(Bug::ReusedRevision) && revision.0.is_multiple_of(5) {
             revision = self.view.revision;
         }

@@ -2,14 +2,16 @@
 //!
 //! Elsewhere: how it comes up from a disk ([`open`]), how it answers other members ([`serve`]),
 //! who the others are ([`electorate`]), how it asks them how they are ([`inquire`]), how it goes on without them ([`refound`]), when it
-//! wants to lead ([`succession`]), and what else it does unasked ([`maintain`], [`repair`]).
+//! wants to lead ([`succession`]), and what else it does unasked ([`maintain`], [`repair`], [`rotation`]).
 
 mod electorate;
 mod inquire;
+mod leap;
 mod maintain;
 mod open;
 mod refound;
 mod repair;
+mod rotation;
 mod serve;
 mod succession;
 mod ticking;
@@ -39,6 +41,7 @@ use crate::error::StoreError;
 use crate::fence::Fence;
 use crate::format::v1;
 use crate::handle::{Role, Standing, Status, StoreHandle};
+use crate::keys::Keys;
 use crate::log::Log;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
 use crate::record::{Outcome, Revision, Transaction};
@@ -66,6 +69,7 @@ pub struct Store<R: AsyncRuntime> {
 struct Core<R: AsyncRuntime> {
     config: Config,
     disk: Arc<dyn Disk>,
+    keys: Arc<Keys>,
     transport: Arc<dyn Transport>,
     log: Log<R>,
     replica: Arc<Replica>,
@@ -196,6 +200,12 @@ impl<R: AsyncRuntime> Store<R> {
     /// [`StoreError::DiskFull`], [`StoreError::Disk`], [`StoreError::Stopped`].
     pub async fn snapshot(&self) -> Result<(), StoreError> {
         self.core.snapshot().await
+    }
+
+    /// What the disk has said, if it fails for no reason that passes: at the last snapshot, or at the log, which stops the member.
+    #[must_use]
+    pub fn disk_failure(&self) -> Option<String> {
+        self.core.log.shared.failure.get().cloned().or_else(|| self.core.snapshots.failure())
     }
 
     /// Stops in order: nothing is acknowledged afterwards, what was acknowledged is on the disk,

@@ -2,8 +2,12 @@
 
 mod access;
 mod allotment;
+mod backup_plan;
 mod balancer;
+mod join_token;
+mod pod_network;
 mod pod_roster;
+mod replicated_volume;
 mod stub_domain;
 mod telemetry_export;
 mod trouble;
@@ -25,6 +29,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("MachineSpec", machine_spec()),
         ("Newcomer", newcomer()),
         ("MachineStatus", machine_status()),
+        ("StoreKey", store_key()),
         ("BootPhase", boot_phase()),
         ("OsOrder", os_order()),
         ("OsImage", os_image()),
@@ -49,8 +54,12 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         .into_iter()
         .chain(access::definitions())
         .chain(allotment::definitions())
+        .chain(backup_plan::definitions())
         .chain(balancer::definitions())
+        .chain(join_token::definitions())
+        .chain(pod_network::definitions())
         .chain(pod_roster::definitions())
+        .chain(replicated_volume::definitions())
         .chain(stub_domain::definitions())
         .chain(trouble::definitions());
     let all = all.chain(telemetry_export::definitions());
@@ -186,8 +195,21 @@ fn machine_status() -> Value {
             "voter": flag("Whether it votes in the store."),
             "phases": list(&json!({"$ref": "#/$defs/dev.podium.v1.BootPhase"}), "The phases of its last boot, in order."),
             "room": list(&own("Room", "Of one disk."), "What is left for new volumes of the class local."),
+            "storeKey": own("StoreKey", "With what its log and snapshots are encrypted, if it has some and they are."),
             "os": own("OsStatus", "What the machine's two slots hold, and how far it is with the version that it should run."),
             "conditions": list(&json!({"$ref": CONDITION}), "Ready and others."),
+        }),
+    )
+}
+
+fn store_key() -> Value {
+    object(
+        "StoreKey is the key of one machine's copy of the store.",
+        &json!({
+            "number": number("int64", "Each is higher than the one before. The annotation podium.dev/store-key asks for a higher one."),
+            "madeAt": {"$ref": TIME, "description": "When it was made."},
+            "rotating": flag("Whether the one before it is still on the disk, or files that are in the clear."),
+            "sealed": flag("Whether it lies on an encrypted STATE. If not, who has the disk has the key."),
         }),
     )
 }

@@ -6,7 +6,7 @@
 mod fields;
 
 use std::borrow::Cow;
-use std::io::Write as _;
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
@@ -27,6 +27,8 @@ pub fn encode(object: &Value) -> Vec<u8> {
     };
     let mut bytes = Vec::with_capacity(1024);
     write(&object, &mut bytes);
+    // They are kept for as long as the object is.
+    bytes.shrink_to_fit();
     bytes
 }
 
@@ -50,18 +52,10 @@ fn write(value: &Value, bytes: &mut Vec<u8>) {
     match value {
         Value::Object(map) => {
             // The map is sorted unless some crate in the build turns on serde_json's `preserve_order`.
-            let mut entries: Vec<_> = map.iter().collect();
-            entries.sort_unstable_by_key(|(key, _)| *key);
-            bytes.push(b'{');
-            for (index, (key, value)) in entries.into_iter().enumerate() {
-                if index > 0 {
-                    bytes.push(b',');
-                }
-                write_scalar(&Value::from(key.as_str()), bytes);
-                bytes.push(b':');
-                write(value, bytes);
+            if map.keys().is_sorted() {
+                return write_entries(map, bytes);
             }
-            bytes.push(b'}');
+            write_entries(map.iter().collect::<BTreeMap<_, _>>(), bytes);
         }
         Value::Array(items) => {
             bytes.push(b'[');
@@ -79,9 +73,25 @@ fn write(value: &Value, bytes: &mut Vec<u8>) {
     }
 }
 
-fn write_scalar(value: &Value, bytes: &mut Vec<u8>) {
-    // Writing into a Vec cannot fail, and Display of a Value is its compact JSON.
-    let _ = write!(bytes, "{value}");
+fn write_entries<'a>(
+    entries: impl IntoIterator<Item = (&'a String, &'a Value)>,
+    bytes: &mut Vec<u8>,
+) {
+    bytes.push(b'{');
+    for (index, (key, value)) in entries.into_iter().enumerate() {
+        if index > 0 {
+            bytes.push(b',');
+        }
+        write_scalar(key, bytes);
+        bytes.push(b':');
+        write(value, bytes);
+    }
+    bytes.push(b'}');
+}
+
+fn write_scalar(value: &impl serde::Serialize, bytes: &mut Vec<u8>) {
+    // Writing into a Vec cannot fail.
+    let _ = serde_json::to_writer(bytes, value);
 }
 
 #[cfg(test)]

@@ -4,7 +4,9 @@
 //! resources never contain a slash (validation sees to it), so keys and [`ObjectKey`]s map one to one.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use crate::kinds::{self, resources};
 
@@ -13,9 +15,7 @@ const CORE: &str = "core";
 const CLUSTER: &str = "_";
 
 /// A resource of the API: a plural name within a group.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct GroupResource {
     /// The API group; empty for the core group.
     pub group: Cow<'static, str>,
@@ -54,9 +54,7 @@ impl fmt::Display for GroupResource {
 }
 
 /// The identity of an object within the cluster at one moment (its uid tells apart objects that reuse a name).
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct ObjectKey {
     /// The resource it belongs to.
     pub resource: GroupResource,
@@ -122,6 +120,52 @@ impl ObjectKey {
     }
 }
 
+/// The order of texts. Keys are compared millions of times a second, most of their parts are empty or the program's own, and the C
+/// library is at its slowest when it compares nothing.
+#[inline]
+fn order(one: &str, other: &str) -> Ordering {
+    if one.is_empty() || other.is_empty() || one.as_ptr() == other.as_ptr() {
+        return one.len().cmp(&other.len());
+    }
+    one.cmp(other)
+}
+
+/// What would be derived from these texts, by [`order`].
+macro_rules! ordered {
+    ($name:ident by $($($field:ident).+),+) => {
+        impl PartialEq for $name {
+            #[inline]
+            fn eq(&self, other: &Self) -> bool {
+                $(self.$($field).+.len() == other.$($field).+.len())&&+ && self.cmp(other).is_eq()
+            }
+        }
+
+        impl Eq for $name {}
+
+        impl PartialOrd for $name {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+
+        impl Ord for $name {
+            #[inline]
+            fn cmp(&self, other: &Self) -> Ordering {
+                Ordering::Equal$(.then_with(|| order(&self.$($field).+, &other.$($field).+)))+
+            }
+        }
+
+        impl Hash for $name {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                $(self.$($field).+.hash(state);)+
+            }
+        }
+    };
+}
+
+ordered!(GroupResource by group, resource);
+ordered!(ObjectKey by resource.group, resource.resource, namespace, name);
+
 /// `pods default/web`, `nodes n1`: for people.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -148,6 +192,20 @@ mod tests {
         assert_eq!(machine.storage_key(), "/registry/podium.dev/machines/_/m1");
         assert_eq!(ObjectKey::prefix(&resources::DEPLOYMENTS, None), "/registry/apps/deployments/");
         assert_eq!(ObjectKey::prefix(&resources::PODS, Some("a")), "/registry/core/pods/a/");
+    }
+
+    #[test]
+    fn keys_are_in_the_order_of_their_parts() {
+        let texts = ["", &"ab"[..1], "ab", "b"];
+        let parts =
+            (0..256).map(|number: usize| [0, 2, 4, 6].map(|bits| texts[(number >> bits) & 3]));
+        let key = |[group, resource, namespace, name]: [&'static str; 4]| {
+            ObjectKey::new(GroupResource::new(group, resource), namespace, name)
+        };
+        for (one, other) in parts.clone().flat_map(|one| parts.clone().map(move |it| (one, it))) {
+            assert_eq!(key(one).cmp(&key(other)), one.cmp(&other));
+            assert_eq!(key(one) == key(other), one == other);
+        }
     }
 
     #[test]

@@ -130,12 +130,16 @@ kinds! {
         ANNOUNCEMENTS = announcement;
         ALLOTMENTS = allotment;
         AUDIT_LOGS = audit_log;
+        BACKUP_PLANS = backup_plan;
         BGP_PEERS = bgp_peer;
         CLUSTER_UPGRADES = cluster_upgrade;
         IDENTITY_PROVIDERS = identity_provider;
+        JOIN_TOKENS = join_token;
         MACHINES = machine;
         PEOPLE = person;
+        POD_NETWORKS = pod_network;
         POD_ROSTERS = pod_roster;
+        REPLICATED_VOLUMES = replicated_volume;
         SCHEDULER_PROFILES = scheduler_profile;
         STUB_DOMAINS = stub_domain;
         TELEMETRY_EXPORTS = telemetry_export;

@@ -51,7 +51,7 @@ pub use k8s_openapi as k8s;
 pub use key::{GroupResource, ObjectKey};
 pub use kind::Kind;
 pub use kinds::podium::cluster_upgrade::ClusterUpgrade;
-pub use kinds::podium::machine::{Machine, Voting};
+pub use kinds::podium::machine::{Machine, STORE_KEY, StoreKey, Voting};
 pub use kinds::podium::os::{OsImage, OsOrder, OsPhase, OsRefusal, OsRelease, OsSlot, OsStatus};
 pub use node_scope::References;
 pub use notice::{Notice, Regarding, Severity};

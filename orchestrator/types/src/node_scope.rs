@@ -14,13 +14,14 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Read by every node, whole.
-pub const CLUSTER_WIDE: [GroupResource; 22] = [
+pub const CLUSTER_WIDE: [GroupResource; 23] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
     resources::SERVICES,
     resources::ENDPOINT_SLICES,
     resources::SERVICE_CIDRS,
+    resources::POD_NETWORKS,
     resources::CLUSTER_TRUST_BUNDLES,
     resources::NETWORK_POLICIES,
     resources::POD_ROSTERS,

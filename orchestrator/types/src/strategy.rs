@@ -57,14 +57,18 @@ fn update_main(definition: &Definition, new: &mut Value, old: &Value) {
 
 /// All of the stored object but the status, what a client notes in annotations, and these fields of the metadata.
 fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
-    let mut combined = old.clone();
-    let source = map_of(new);
-    keep(map_of(&mut combined), &Value::Object(source.clone()), "status");
-    let metadata = at(new, &["metadata"]).clone();
-    for field in ["annotations", "managedFields", "resourceVersion"].iter().chain(more) {
-        keep(metadata_mut(&mut combined), &metadata, field);
+    let map = map_of(new);
+    let metadata = map.remove("metadata").unwrap_or_default();
+    map.retain(|field, _| field == "status" || old.get(field).is_some());
+    for (field, value) in old.as_object().into_iter().flatten() {
+        // Most clients send the rest as it is, and to see that costs less than a copy.
+        if field != "status" && map.get(field) != Some(value) {
+            map.insert(field.clone(), value.clone());
+        }
     }
-    *new = combined;
+    for field in ["annotations", "managedFields", "resourceVersion"].iter().chain(more) {
+        keep(metadata_mut(new), &metadata, field);
+    }
 }
 
 /// Makes a field what it is in another object, or takes it away if it is not there.

@@ -68,7 +68,12 @@ pub(crate) fn awaited(place: &Place<'_>, pod: &Value) -> Option<Finding> {
                 next,
             ));
         }
-        let finding = Claim { place, object: &object }.without_volume()?;
+        let claim = Claim { place, object: &object };
+        if let Some(closed) = claim.closed() {
+            let because = format!("the claim {shown} cannot be opened: {}", closed.because);
+            return Some(Finding { because, ..closed });
+        }
+        let finding = claim.without_volume()?;
         Some(Finding {
             because: format!("the claim {shown} has no volume: {}", finding.because),
             ..finding
@@ -140,8 +145,14 @@ impl Claim<'_, '_> {
             let next = "Bring its machine or its disk back; else delete the claim and its pod, and restore its bytes into a new one";
             let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
             ("has lost its bytes", finding.with(Severity::Critical))
+        } else if let Some(finding) = self.closed() {
+            ("cannot be opened", finding)
         } else if let Some(finding) = self.growing() {
             ("has not grown yet", finding)
+        } else if let Some(said) = holds(self.object, "VolumeDegraded") {
+            let next = "Bring that machine back, or see that another has room; `podium volumes` shows how far the copies are";
+            let because = quote(text(said, &["message"]));
+            ("lacks a copy", Finding::new(Reason::VolumeDegraded, because, next))
         } else {
             return about.fine(&format!(
                 "has the volume {}",
@@ -149,6 +160,18 @@ impl Claim<'_, '_> {
             ));
         };
         finding.told(&about, &format!("{about} {does}"))
+    }
+
+    /// Of a replicated volume that has no copy in sync on a machine that is there.
+    fn closed(self) -> Option<Finding> {
+        let said = holds(self.object, "VolumeClosed")?;
+        let next = format!(
+            "Bring back the machine whose copy is in sync; if it is gone for good, `podium volumes accept-loss {} -n {}` says what is lost",
+            word(object::name(self.object)),
+            self.place.name
+        );
+        let finding = Finding::new(Reason::VolumeClosed, quote(text(said, &["message"])), next);
+        Some(finding.with(Severity::Critical))
     }
 
     /// `None` if it has one, or waits for the scheduler to choose a node.

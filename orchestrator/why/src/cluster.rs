@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::glance::{changed, condition, text};
 use crate::place::Inquiry;
 use crate::trouble::{About, Finding, Severity, Trouble, quote, word};
-use crate::{Reason, node};
+use crate::{Reason, node, size};
 
 const VOTERS: &str = "voters";
 const STORE: &str = "store";
@@ -16,6 +16,7 @@ const STORE: &str = "store";
 /// What stops every namespace, and what the API tells everybody who tries to write: listed in `home`.
 pub(crate) fn of_all(inquiry: &Inquiry<'_>, home: &str) -> Vec<Trouble> {
     let all = no_quorum(inquiry).into_iter().chain(no_room(inquiry));
+    let all = all.chain(Some(size::controllers(inquiry)).filter(Trouble::is_wrong));
     all.map(|it| Trouble { namespace: home.to_owned(), ..it }).collect()
 }
 
@@ -42,11 +43,13 @@ fn no_room(inquiry: &Inquiry<'_>) -> Option<Trouble> {
     Some(finding.told(&About::new("Cluster", "", STORE), "The cluster takes no new objects"))
 }
 
-/// The voters, or the store.
+/// The voters, the store, the controllers, or the pod network.
 pub(crate) fn part(inquiry: &Inquiry<'_>, name: &str) -> Option<Trouble> {
     let about = About::new("Cluster", "", name);
     let fine = |cause: String| Trouble { cause, ..about.fine("") };
     match name {
+        size::CONTROLLERS => Some(size::controllers(inquiry)),
+        size::POD_NETWORK => Some(size::pod_network(inquiry)),
         STORE => Some(no_room(inquiry).unwrap_or_else(|| fine("The store has room.".to_owned()))),
         VOTERS => Some(no_quorum(inquiry).unwrap_or_else(|| {
             let voters = node::voters(inquiry);

@@ -17,6 +17,7 @@
 //! What is said of a namespace rests on its own objects, and on whether the nodes of its pods are well. Anything else is only for those
 //! who [see all](Look::sees_all).
 
+mod backup;
 mod balancer;
 mod claim;
 mod cluster;
@@ -29,10 +30,12 @@ mod pod;
 mod reason;
 mod refusal;
 mod service;
+mod size;
 mod trouble;
 mod workload;
 
 use jiff::Timestamp;
+use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
 use podium_types::namespace::SYSTEM;
 
@@ -65,6 +68,8 @@ pub struct Look<'a> {
     pub leaderless: Option<(Timestamp, &'a str)>,
     /// Whether the store takes no new objects.
     pub store_is_full: bool,
+    /// The network of which nodes get their parts for pods, if they get any.
+    pub pod_network: Option<Cidr>,
 }
 
 /// All that is not fine.
@@ -94,7 +99,9 @@ impl Look<'_> {
         survey.add(cluster::of_all(&inquiry, home));
         if self.sees_all && home == SYSTEM {
             survey.add(node::all(&inquiry));
+            survey.add(Some(size::pod_network(&inquiry)).filter(Trouble::is_wrong));
             survey.add(Some(cluster::upgrade(&inquiry)).filter(Trouble::is_wrong));
+            survey.add(Some(backup::plan(&inquiry)).filter(Trouble::is_wrong));
             survey.add(extension::all(&inquiry));
         }
         if namespace.is_empty() {
@@ -141,12 +148,16 @@ impl Look<'_> {
         kind: &str,
         name: &str,
     ) -> Result<Vec<Trouble>, Unanswered> {
-        let is_of_cluster = matches!(kind, "cluster" | "clusterupgrade" | "machine" | "node")
-            || extension::is_kind(kind);
+        let is_of_cluster =
+            matches!(kind, "backupplan" | "cluster" | "clusterupgrade" | "machine" | "node")
+                || extension::is_kind(kind);
         let place = Place::new(inquiry, namespace);
         Ok(match kind {
             _ if is_of_cluster && !self.sees_all => return Err(Unanswered::Hidden),
             _ if is_of_cluster && namespace != SYSTEM => Vec::new(),
+            "backupplan" => {
+                Some(backup::plan(inquiry)).into_iter().filter(|it| it.about.name == name).collect()
+            }
             "cluster" => cluster::part(inquiry, name).into_iter().collect(),
             "clusterupgrade" => Some(cluster::upgrade(inquiry))
                 .into_iter()

@@ -25,7 +25,7 @@ const BUDGETS_MAX: usize = 64;
 const CORDONED_BY: &str = "podium.dev/cordoned-by";
 
 /// Conditions that are true when something is wrong, and what to do then; NODE stands for the name.
-const SYMPTOMS: [(&str, Reason, Severity, &str); 9] = [
+const SYMPTOMS: [(&str, Reason, Severity, &str); 10] = [
     (
         "DiskPressure",
         Reason::DiskFull,
@@ -49,6 +49,12 @@ const SYMPTOMS: [(&str, Reason, Severity, &str); 9] = [
         Reason::DiskSlow,
         Warning,
         "End what keeps the disk busy, or move its pods (`kubectl drain NODE`) and its vote (`podium demote NODE`) and replace the disk",
+    ),
+    (
+        "DiskFailing",
+        Reason::DiskFailing,
+        Critical,
+        "Move its pods (`kubectl drain NODE`) and replace the disk. If it votes, its seat goes to another machine by itself; add one if `podium voters` shows none that may",
     ),
     (
         "ClockSkewed",
@@ -138,17 +144,20 @@ fn examine(inquiry: &Inquiry<'_>, node: &Value, blocked: &Blocked) -> Vec<Troubl
     let name = object::name(node);
     let (about, ready) = (About::new("Node", "", name), condition(node, "Ready"));
     let is_upgraded = object::annotation(node, CORDONED_BY).is_some();
-    if ready["status"] == "Unknown" {
-        // Whatever else it has said is old.
-        return vec![silent(inquiry, &about, is_upgraded, ready)];
-    }
+    let is_silent = ready["status"] == "Unknown";
     let mut found = Vec::new();
-    for (kind, reason, severity, next) in SYMPTOMS {
+    // Whatever else a silent one has said is old; that its disk is dying may be why it is silent.
+    let is_told = |it: &(_, Reason, _, _)| !is_silent || it.1 == Reason::DiskFailing;
+    for (kind, reason, severity, next) in SYMPTOMS.into_iter().filter(is_told) {
         let Some(said) = holds(node, kind) else { continue };
         let severity = if said["reason"] == "AllSilent" { Critical } else { severity };
         let finding =
             Finding::new(reason, quote(text(said, &["message"])), next.replace("NODE", name));
         found.push(finding.with(severity).since(changed(said)).told(&about, &about.to_string()));
+    }
+    if is_silent {
+        found.push(silent(inquiry, &about, is_upgraded, ready));
+        return trouble::of_one(found);
     }
     if ready["status"] != "True" {
         let next = format!("Read what it says: `podium logs {name}`");

@@ -26,6 +26,8 @@ macro_rules! reasons {
 reasons! {
     /// Nobody leads the store.
     NoQuorum,
+    /// A backup is being restored, and no controller runs.
+    Restoring,
     /// A machine that votes is silent.
     VoterDown,
     /// A machine is silent.
@@ -34,12 +36,18 @@ reasons! {
     NodeNotReady,
     /// The store takes no new objects.
     StoreFull,
+    /// More is asked than the leader can do.
+    Overloaded,
+    /// The pod network has no part for another node, or for few.
+    PodNetworkFull,
     /// A machine's disk is full.
     DiskFull,
     /// A machine is short of memory or of processes.
     NodePressure,
     /// A machine's disk is slow.
     DiskSlow,
+    /// A machine's disk is dying.
+    DiskFailing,
     /// A machine's clock is not that of the others.
     ClockSkewed,
     /// A machine's packets are larger than its network carries.
@@ -82,6 +90,10 @@ reasons! {
     ConfigMissing,
     /// The volume of a claim is gone.
     VolumeLost,
+    /// No machine that is there has a copy of a replicated volume that is in sync.
+    VolumeClosed,
+    /// A replicated volume has fewer copies in sync than it should.
+    VolumeDegraded,
     /// The StorageClass of a claim is not there.
     ClassMissing,
     /// No free volume will do for a claim, and nobody makes one.
@@ -132,6 +144,10 @@ reasons! {
     NoAddress,
     /// No node announces the address of a LoadBalancer.
     NotAnnounced,
+    /// A backup was not taken, or lacks something.
+    BackupFailed,
+    /// The latest backup cannot be read.
+    RehearsalFailed,
     /// Finalizers keep what was deleted.
     FinalizerWaits,
     /// A namespace has more to read than one look may: not all of it was examined.

@@ -29,12 +29,12 @@ struct Campaign {
     case: &'static str,
     /// How many cases are one round: a few minutes of them.
     round: u64,
-    /// Of an hour, in comparison with the others.
+    /// Of an hour, in comparison with the others. Without any, it runs only when it is named.
     share: u32,
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 29] = [
+const CAMPAIGNS: [Campaign; 34] = [
     Campaign {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -90,6 +90,13 @@ const CAMPAIGNS: [Campaign; 29] = [
         round: 500,
         share: 1,
         program: Program::Simulator(&["loss"]),
+    },
+    Campaign {
+        name: "mirrors",
+        case: "a simulated replicated volume, block by block, under all faults",
+        round: 10_000,
+        share: 1,
+        program: Program::Simulator(&["volumes"]),
     },
     Campaign {
         name: "cuts",
@@ -225,11 +232,39 @@ const CAMPAIGNS: [Campaign; 29] = [
         program: Program::Example("disks"),
     },
     Campaign {
+        name: "replicated",
+        case: "replicated volumes under broken disks, short memory, shutdowns and deaths during a resync; growing, snapshots, rebuilding",
+        round: 1,
+        share: 1,
+        program: Program::Example("replicated"),
+    },
+    Campaign {
+        name: "failovers",
+        case: "PostgreSQL on a replicated volume loses its machine under a checking writer: cable, pause, power, or both copies' power",
+        round: 4,
+        share: 3,
+        program: Program::Numbered("replicated"),
+    },
+    Campaign {
+        name: "years",
+        case: "backups, joining and keys: all replaced under load, machines lost or stolen, and five years on the rig's clock",
+        round: 1,
+        share: 1,
+        program: Program::Example("years"),
+    },
+    Campaign {
         name: "metal",
         case: "machines that are installed from media and over the network, given twenty bad configs, and booted securely",
         round: 1,
         share: 1,
         program: Program::Example("metal"),
+    },
+    Campaign {
+        name: "soak",
+        case: "a minute of three members under a hundred changes a second and faults, in unbroken runs of two hours in which nothing may grow",
+        round: 120,
+        share: 0,
+        program: Program::Make("soak"),
     },
     Campaign {
         name: "fuzz",
@@ -266,8 +301,11 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut found = 0;
     loop {
         let chosen = (0..CAMPAIGNS.len())
-            .filter(|at| arguments.only.is_empty() || is_named(&arguments.only, *at))
-            .min_by_key(|at| spent[*at] / CAMPAIGNS[*at].share)
+            .filter(|at| {
+                (arguments.only.is_empty() && CAMPAIGNS[*at].share > 0)
+                    || is_named(&arguments.only, *at)
+            })
+            .min_by_key(|at| spent[*at] / CAMPAIGNS[*at].share.max(1))
             .context("no campaign is left")?;
         let campaign = &CAMPAIGNS[chosen];
         let first = Progress::read(&arguments.progress)?.of(campaign.name).next;

@@ -12,6 +12,7 @@ mod configs;
 mod hardware;
 mod netboot;
 mod secure;
+mod stolen;
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -23,13 +24,14 @@ use podium_qemu_tests::scenario::{Rig, blank, podium, project};
 
 type Story = (&'static str, fn(&Metal) -> anyhow::Result<()>);
 
-const STORIES: [Story; 6] = [
+const STORIES: [Story; 7] = [
     ("sizes", hardware::both_images_are_weighed),
     ("installs", hardware::media_install_it),
     ("fetches", hardware::configs_come_from_disks_and_servers),
     ("boots", netboot::a_cluster_boots_its_next_machines),
     ("configs", configs::bad_ones_are_undone),
     ("secure", secure::only_our_image_opens_state),
+    ("stolen", stolen::the_disk_of_a_voter_with_a_tpm_opens_no_secret),
 ];
 
 /// The image for metal, and the key that has signed it.

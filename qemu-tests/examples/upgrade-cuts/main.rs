@@ -18,6 +18,7 @@ mod recording;
 
 use std::fmt::Write as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
@@ -27,6 +28,8 @@ use podium_init::recorder;
 use podium_qemu_tests::Cluster;
 use podium_qemu_tests::scenario::BOOT_LIMIT;
 use podium_qemu_tests::state::State;
+use podium_store::disk::os::OsDisk;
+use podium_store::{Alone, Config, Encryption, MemberId, Store, StoreHandle as _, TokioRuntime};
 use recording::Recording;
 use ring::digest::{SHA256, digest};
 
@@ -98,7 +101,7 @@ fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
     let state = State::copy(disk, room.join("state"))?;
     state.check()?;
     let folder = state.extract("lib/podium", room)?;
-    ensure!(holds(&folder.join("raft"), WORD.as_bytes())?, "the store has lost the object");
+    ensure!(holds_the_word(&folder)?, "the store has lost the object");
     let mut text = String::new();
     for (name, bytes) in read_esp(disk)? {
         let digits = |bytes: &[u8]| {
@@ -116,13 +119,17 @@ fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Whether one of the files in a folder has these bytes.
-fn holds(folder: &Path, wanted: &[u8]) -> anyhow::Result<bool> {
-    for entry in std::fs::read_dir(folder)? {
-        let bytes = std::fs::read(entry?.path())?;
-        if bytes.windows(wanted.len()).any(|window| window == wanted) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Whether a copy of a machine's store opens, and has the word.
+fn holds_the_word(folder: &Path) -> anyhow::Result<bool> {
+    let member = std::fs::read_to_string(folder.join("identity/member"))?;
+    let member = MemberId(u64::from_str_radix(member.trim(), 16)?);
+    let encryption = Some(Encryption { random: Encryption::system_random, begins_seconds: None });
+    let config = Config { encryption, ..Config::new(member) };
+    let disk = Arc::new(OsDisk::open(folder.join("raft"))?);
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let store = Store::<TokioRuntime>::open(config, disk, Arc::new(Alone)).await?;
+        let view = store.read().await?;
+        store.shutdown().await;
+        Ok(view.range("").any(|record| String::from_utf8_lossy(&record.value).contains(WORD)))
+    })
 }

@@ -25,7 +25,7 @@ pub struct Target {
 }
 
 /// All of them, in the order in which a campaign takes them.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 21] = [
     Target { name: "object", read: podium_api::http::fuzz::object, seeds: seeds::objects },
     Target { name: "patch", read: podium_api::http::fuzz::patch, seeds: seeds::patches },
     Target { name: "address", read: podium_api::http::fuzz::address, seeds: seeds::addresses },
@@ -48,6 +48,7 @@ pub const TARGETS: [Target; 20] = [
     Target { name: "firmware", read: firmware, seeds: seeds::discoveries },
     Target { name: "router", read: router, seeds: seeds::routers },
     Target { name: "path", read: path, seeds: seeds::paths },
+    Target { name: "backup", read: podium_backup::fuzz::file, seeds: podium_backup::fuzz::files },
     Target { name: "file", read: file, seeds: seeds::files },
     Target {
         name: "definition",

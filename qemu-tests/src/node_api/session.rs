@@ -219,6 +219,18 @@ impl Events {
         Ok(self.next_line()?.map(|line| serde_json::from_slice(&line)).transpose()?)
     }
 
+    /// Writes all bytes somewhere, of an answer of which nothing has been read.
+    ///
+    /// # Errors
+    /// The connection ended before the answer did, or they are not taken.
+    pub fn copy_to(mut self, to: &mut impl std::io::Write) -> anyhow::Result<()> {
+        while let length @ 1.. = self.session.chunk_length()? {
+            std::io::copy(&mut self.session.stream.by_ref().take(u64::try_from(length)?), to)?;
+            self.session.line()?;
+        }
+        Ok(())
+    }
+
     /// Waits for the next line; `None`: the server ended it.
     ///
     /// # Errors

@@ -386,7 +386,7 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, node: &Node) -> anyho
     Ok(())
 }
 
-fn sha256_hex(bytes: &[u8]) -> String {
+pub(super) fn sha256_hex(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().iter().fold(String::with_capacity(64), |mut text, byte| {
         // Writing to a String does not fail.

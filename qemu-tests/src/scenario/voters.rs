@@ -60,6 +60,13 @@ impl Rig {
         self.until(&format!("{name} to be forgotten"), |rig| {
             rig.kubectl.run(&["delete", "--ignore-not-found", &node, &object]).map(Some)
         })?;
+        // Its config was on the lost disk, and so admits nobody now: this is `podium token renew founding`.
+        let open = r#"{"spec": {"revoked": null}}"#;
+        self.until("the config's token to count again", |rig| {
+            rig.kubectl
+                .run(&["patch", "jointoken", "founding", "--type=merge", "-p", open])
+                .map(Some)
+        })?;
         self.cluster.inject(&Fault::PowerOn(machine))
     }
 

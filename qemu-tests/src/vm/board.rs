@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::flaws::{CARD, SLOT, STRANGE};
+use super::flaws::{CARD, DATA, DATA_FILE, SLOT, STRANGE};
 use crate::process::Child;
 
 /// Debian's OVMF, the 4 MiB build.
@@ -34,6 +34,8 @@ pub struct Board {
     pub slot: bool,
     /// Whether it has a network card for which no image has a driver.
     pub strange_card: bool,
+    /// The file of a second disk, which can be made to fail.
+    pub data_disk: Option<PathBuf>,
 }
 
 /// What a drive hangs on.
@@ -71,6 +73,7 @@ impl Default for Board {
             tpm: None,
             slot: false,
             strange_card: false,
+            data_disk: None,
         }
     }
 }
@@ -105,6 +108,12 @@ impl Board {
                 format!("if=none,id=medium,format=raw,readonly=on,file={}", file.display()),
             ));
             all.extend(bus.devices("medium", true).into_iter().map(|device| ("-device", device)));
+        }
+        if let Some(file) = &self.data_disk {
+            let file = file.display();
+            all.push(("-blockdev", format!("driver=file,node-name={DATA_FILE},filename={file}")));
+            all.push(("-blockdev", format!("driver=raw,node-name={DATA},file={DATA_FILE}")));
+            all.extend(Bus::Virtio.devices(DATA, false).into_iter().map(|it| ("-device", it)));
         }
         if self.netboot == Some(Netboot::Http) {
             for version in [4, 6] {

@@ -1,4 +1,4 @@
-//! Hardware that is there and does not do its work: a slow disk, a card without a driver.
+//! Hardware that is there and does not do its work: a slow disk, a broken one, a card without a driver.
 
 use anyhow::Context as _;
 use serde_json::{Value, json};
@@ -10,8 +10,24 @@ pub(super) const STRANGE: &str = "rtl8139";
 /// What QEMU is to call that card, and the slot for it.
 pub(super) const CARD: &str = "strange-card";
 pub(super) const SLOT: &str = "spare-slot";
+/// What it is to call the second disk, and the file under that.
+pub(super) const DATA: &str = "data";
+pub(super) const DATA_FILE: &str = "data-file";
 
 impl Vm {
+    /// Has its [second disk](super::Board::data_disk) answer every read, write and flush with an error, until it is switched off.
+    ///
+    /// # Errors
+    /// It is off, has no such disk, or QEMU refuses.
+    pub fn break_data_disk(&mut self) -> anyhow::Result<()> {
+        // The event `none` happens once, when the layer is opened.
+        let always = json!([{"event": "none", "errno": 5}]);
+        let layer = json!({"driver": "blkdebug", "node-name": "broken", "image": DATA_FILE, "inject-error": always});
+        self.order("blockdev-add", layer)?;
+        let above = json!({"driver": "raw", "node-name": DATA, "file": "broken"});
+        self.order("blockdev-reopen", json!({"options": [above]}))
+    }
+
     /// Lets its own disk do so many reads and writes a second, until it is switched off; `None`: as many as it can.
     ///
     /// # Errors
@@ -22,6 +38,17 @@ impl Vm {
             "iops_rd": 0, "iops_wr": 0, "bps": 0, "bps_rd": 0, "bps_wr": 0,
         });
         self.order("block_set_io_throttle", limits)
+    }
+
+    /// How much it has written to its own disk since it was switched on.
+    ///
+    /// # Errors
+    /// It is off, or QEMU does not say.
+    pub fn written_bytes(&mut self) -> anyhow::Result<u64> {
+        let running = self.running.as_mut().context("the machine is off")?;
+        let all = running.qmp.command("query-blockstats", json!({}))?;
+        let own = all.as_array().and_then(|all| all.iter().find(|it| it["device"] == "disk0"));
+        own.and_then(|it| it["stats"]["wr_bytes"].as_u64()).context("QEMU does not count")
     }
 
     /// Puts the card in or takes it out: at once if the machine is on and its board has a slot, else at its next boot.

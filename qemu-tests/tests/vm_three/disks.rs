@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::clients::read_what_was_written;
+use podium_qemu_tests::disk::flip_bits_where;
 use podium_qemu_tests::fault::Fault;
 use podium_qemu_tests::links::machine_name;
 use podium_qemu_tests::scenario::{FILL, PATIENCE, POD_LIMIT, Rig, Scenario};
@@ -22,15 +23,19 @@ fn follower(rig: &mut Rig) -> anyhow::Result<u16> {
 fn a_flipped_bit_is_repaired(rig: &mut Rig) -> anyhow::Result<()> {
     const MARKER: &str = "a-record-that-rots-on-one-disk";
     rig.wait_for_answers(&ALL)?;
+    // The log is encrypted: the record is known by its length.
+    let filling = "x".repeat(0xb000);
     let object = format!(
-        "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: rot}}\ndata: {{key: {MARKER}}}\n"
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: rot}}\ndata: {{key: {MARKER}, filling: {filling}}}\n"
     );
     rig.kubectl.feed(&["create", "-f", "-"], &object)?;
     let victim = follower(rig)?;
     // What was committed is on all disks once everybody has read it.
     read_what_was_written(&mut rig.cluster, &ALL, 1, PATIENCE)?;
     rig.cluster.inject(&Fault::PowerOff(victim))?;
-    let flipped = rig.cluster.machine(victim).flip_bits(MARKER.as_bytes())?;
+    // A frame's length and checksum, and that it is an entry of version 3.
+    let is_it = |head: &[u8]| matches!(head, [_, 0xb0..=0xb7, 0, 0, _, _, _, _, 2, 3]);
+    let flipped = flip_bits_where(&rig.cluster.machine(victim).disk(), 10, is_it)?;
     ensure!(flipped > 0, "the record is not on {}'s disk", machine_name(victim));
     rig.cluster.inject(&Fault::PowerOn(victim))?;
     rig.wait_for_line(victim, &["damaged; following without a vote"])?;

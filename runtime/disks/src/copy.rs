@@ -12,17 +12,17 @@ pub(crate) struct Piece {
     pub(crate) bytes: u64,
 }
 
-/// The parts that hold something. All are found before any is read: zeroes that are read ahead count as written while they are cached.
-pub(crate) fn written(file: &File) -> io::Result<Vec<Piece>> {
+/// The parts behind its head that hold something, counted from there. All are found before any is read: zeroes that are read ahead count as written while they are cached.
+pub(crate) fn written(file: &File, head_bytes: u64) -> io::Result<Vec<Piece>> {
     forget(file);
-    let (mut pieces, mut end) = (Vec::new(), 0);
+    let (mut pieces, mut end) = (Vec::new(), head_bytes);
     loop {
         let at = match seek(file, SeekFrom::Data(end)) {
             Err(rustix::io::Errno::NXIO) => return Ok(pieces),
             at => at?,
         };
         end = seek(file, SeekFrom::Hole(at))?;
-        pieces.push(Piece { at, bytes: end - at });
+        pieces.push(Piece { at: at - head_bytes, bytes: end - at });
     }
 }
 
@@ -30,11 +30,15 @@ pub(crate) fn sum(pieces: &[Piece]) -> u64 {
     pieces.iter().map(|piece| piece.bytes).sum()
 }
 
-/// Each to the same place.
-pub(crate) fn pieces(mut from: &File, mut to: &File, pieces: &[Piece]) -> io::Result<()> {
+/// Each to the same place behind the other file's head.
+pub(crate) fn pieces(
+    (mut from, from_head): (&File, u64),
+    (mut to, to_head): (&File, u64),
+    pieces: &[Piece],
+) -> io::Result<()> {
     for piece in pieces {
-        from.seek(io::SeekFrom::Start(piece.at))?;
-        to.seek(io::SeekFrom::Start(piece.at))?;
+        from.seek(io::SeekFrom::Start(from_head + piece.at))?;
+        to.seek(io::SeekFrom::Start(to_head + piece.at))?;
         if io::copy(&mut from.take(piece.bytes), &mut to)? < piece.bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -19,16 +19,33 @@ const OTHER_KEPT_PERCENT: u64 = 1;
 pub(crate) struct Form {
     /// Whatever its pods have written; such bytes are never given to the kernel as a file system.
     pub(crate) block: bool,
+    pub(crate) purpose: Purpose,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Volume,
     /// It is only read, so its holes need no room.
-    pub(crate) snapshot: bool,
+    Snapshot,
+    /// One of a mirrored volume's.
+    Copy,
+}
+
+impl Form {
+    /// Where in the file the volume's own bytes begin.
+    pub(crate) fn head_bytes(self) -> u64 {
+        if self.purpose == Purpose::Copy { crate::mirror::HEAD_BYTES } else { 0 }
+    }
 }
 
 /// On disks, so never changed.
-const FORMS: [(&str, Form); 4] = [
-    ("ext4", Form { block: false, snapshot: false }),
-    ("block", Form { block: true, snapshot: false }),
-    ("ext4-snapshot", Form { block: false, snapshot: true }),
-    ("block-snapshot", Form { block: true, snapshot: true }),
+const FORMS: [(&str, Form); 6] = [
+    ("ext4", Form { block: false, purpose: Purpose::Volume }),
+    ("block", Form { block: true, purpose: Purpose::Volume }),
+    ("ext4-snapshot", Form { block: false, purpose: Purpose::Snapshot }),
+    ("block-snapshot", Form { block: true, purpose: Purpose::Snapshot }),
+    ("ext4-copy", Form { block: false, purpose: Purpose::Copy }),
+    ("block-copy", Form { block: true, purpose: Purpose::Copy }),
 ];
 
 /// See the module.
@@ -46,7 +63,14 @@ pub(crate) struct Found {
     pub(crate) disk: Disk,
     pub(crate) path: PathBuf,
     pub(crate) form: Form,
+    /// Without its head.
     pub(crate) bytes: u64,
+}
+
+impl Found {
+    pub(crate) fn sync(&self) -> Result<(), DiskError> {
+        fs::File::open(&self.path).and_then(|it| it.sync_all()).map_err(failed("sync", &self.path))
+    }
 }
 
 impl Disk {
@@ -66,7 +90,8 @@ impl Disk {
             let path = self.path(name, form);
             match fs::metadata(&path) {
                 Ok(file) => {
-                    return Ok(Some(Found { disk: self.clone(), path, form, bytes: file.len() }));
+                    let bytes = file.len().saturating_sub(form.head_bytes());
+                    return Ok(Some(Found { disk: self.clone(), path, form, bytes }));
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(failed("look at", &path)(error)),
@@ -105,7 +130,7 @@ impl Disk {
 
 fn is_volume(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
-    FORMS.iter().any(|(it, form)| extension == *it && !form.snapshot)
+    FORMS.iter().any(|(it, form)| extension == *it && form.purpose != Purpose::Snapshot)
 }
 
 fn kept_bytes(is_state: bool, size_bytes: u64) -> u64 {

@@ -29,6 +29,9 @@ pub enum DiskError {
     /// It will be possible later.
     #[error("{0} is in use")]
     InUse(String),
+    /// A mirrored volume that is not open on this machine, or one of its legs.
+    #[error("{0} is not open on this machine")]
+    Closed(String),
     /// Its NFS server.
     #[error("the NFS server {0} does not answer")]
     Silent(std::net::SocketAddr),

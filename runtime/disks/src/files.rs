@@ -1,5 +1,7 @@
 //! The files of volumes and snapshots: made, grown and erased.
 
+mod transfer;
+
 use std::fs::{self, File};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -9,7 +11,7 @@ use podium_init::ext4::{self, VOLUMES};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::copy::{self, Piece};
-use crate::disk::{Disk, Form, Found, is_mounted};
+use crate::disk::{Disk, Form, Found, Purpose, is_mounted};
 use crate::error::{DiskError, check_name, failed, unless_gone};
 use crate::loop_device::LoopDevice;
 use crate::turns::Turns;
@@ -29,6 +31,8 @@ pub struct Layout {
     pub given: Vec<String>,
     /// Has the templates of [`VOLUMES`].
     pub templates: PathBuf,
+    /// A folder that is in memory, and so empty at each boot.
+    pub run: PathBuf,
 }
 
 /// A file that is to be there.
@@ -42,10 +46,23 @@ pub struct Order<'a> {
     pub block: bool,
     /// A copy that is only read.
     pub snapshot: bool,
+    /// One of the copies of a [mirrored](crate::mirror) volume. Empty ones of one size are equal.
+    pub copy: bool,
     /// Empty: the disk with most room.
     pub disk: &'a str,
     /// What it is a copy of; empty for none.
     pub source: &'a str,
+}
+
+impl Order<'_> {
+    fn form(&self) -> Form {
+        let purpose = match (self.snapshot, self.copy) {
+            (true, _) => Purpose::Snapshot,
+            (false, true) => Purpose::Copy,
+            (false, false) => Purpose::Volume,
+        };
+        Form { block: self.block, purpose }
+    }
 }
 
 /// The disks of a machine, with the volumes on them. There is one of these on it.
@@ -107,16 +124,17 @@ impl Disks {
         let (path, bytes) = (&found.path, whole_mib(bytes).max(found.bytes));
         let file = File::options().write(true).open(path).map_err(failed("open", path))?;
         if bytes > found.bytes {
+            let head = found.form.head_bytes();
             // What an attempt that was cut short has reserved behind the end would count twice.
-            let shorten = || file.set_len(found.bytes).map_err(failed("shorten", path));
+            let shorten = || file.set_len(head + found.bytes).map_err(failed("shorten", path));
             shorten()?;
-            let more = Piece { at: found.bytes, bytes: bytes - found.bytes };
+            let more = Piece { at: head + found.bytes, bytes: bytes - found.bytes };
             self.reserve(&found.disk, (&file, path), &[more]).inspect_err(|_| drop(shorten()))?;
-            file.set_len(bytes).map_err(failed("lengthen", path))?;
+            file.set_len(head + bytes).map_err(failed("lengthen", path))?;
         }
         // Before a file system relies on it.
         file.sync_all().map_err(failed("sync", path))?;
-        self.grow_open(name, &found.path, bytes)?;
+        self.grow_open(name, &found, bytes)?;
         Ok(bytes)
     }
 
@@ -128,7 +146,7 @@ impl Disks {
         let _turn = self.turns.take(name)?;
         self.sweep(name)?;
         let Some(Found { disk, path, .. }) = self.find(name)? else { return Ok(()) };
-        if LoopDevice::of(&path)?.is_some() {
+        if self.is_in_use(name, &path)? {
             return Err(DiskError::InUse(name.to_owned()));
         }
         fs::remove_file(&path).map_err(failed("remove", &path))?;
@@ -148,9 +166,23 @@ impl Disks {
         self.find(name)?.ok_or_else(|| DiskError::Missing(name.to_owned()))
     }
 
+    /// Whether somebody may write to the file, here or from another machine.
+    pub(crate) fn is_in_use(&self, name: &str, file: &Path) -> Result<bool, DiskError> {
+        Ok(LoopDevice::of(file)?.is_some() || self.mirror(name)?.is_offered(file))
+    }
+
+    /// A disk that cannot be read hides no file of another.
     fn find(&self, name: &str) -> Result<Option<Found>, DiskError> {
         check_name(name)?;
-        self.all().find_map(|disk| disk.find(name).transpose()).transpose()
+        let mut otherwise = Ok(None);
+        for disk in self.all() {
+            match disk.find(name) {
+                Ok(None) => {}
+                Ok(found) => return Ok(found),
+                Err(error) => otherwise = Err(error),
+            }
+        }
+        otherwise
     }
 
     /// STATE, and the others that are mounted now.
@@ -172,12 +204,14 @@ impl Disks {
     fn make_empty(&self, order: &Order<'_>) -> Result<(Disk, File), DiskError> {
         let smallest = if order.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
         let bytes = whole_mib(order.bytes).max(smallest);
-        let (disk, file) = self.begin(order, bytes, bytes)?;
+        let head = order.form().head_bytes();
+        let (disk, file) = self.begin(order, head + bytes, head + bytes)?;
         let path = disk.unfinished(order.name);
-        self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes }])?;
+        self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes: head + bytes }])?;
         let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
         if let Some(template) = fitting.filter(|_| !order.block) {
-            let written = ext4::make(&self.layout.templates.join(template.name), &path);
+            let written =
+                ext4::make_in_zeroes(&self.layout.templates.join(template.name), &file, head);
             written
                 .map_err(std::io::Error::other)
                 .map_err(failed("make a file system in", &path))?;
@@ -192,8 +226,9 @@ impl Disks {
             return Err(DiskError::Mode(order.source.to_owned()));
         }
         let from = File::open(&source.path).map_err(failed("open", &source.path))?;
-        let written = || copy::written(&from).map_err(failed("read", &source.path));
-        let bytes = whole_mib(order.bytes).max(source.bytes);
+        let (skipped, head) = (source.form.head_bytes(), order.form().head_bytes());
+        let written = || copy::written(&from, skipped).map_err(failed("read", &source.path));
+        let bytes = head + whole_mib(order.bytes).max(source.bytes);
         // No writer is held for a copy that has no room.
         let needed = if order.snapshot { copy::sum(&written()?) } else { bytes };
         let (disk, file) = self.begin(order, bytes, needed)?;
@@ -206,7 +241,8 @@ impl Disks {
             if order.snapshot {
                 self.reserve(&disk, (&file, &path), &pieces)?;
             }
-            copy::pieces(&from, &file, &pieces).map_err(failed("copy into", &path))
+            copy::pieces((&from, skipped), (&file, head), &pieces)
+                .map_err(failed("copy into", &path))
         })?;
         Ok((disk, file))
     }
@@ -249,12 +285,12 @@ impl Disks {
 
 /// Gives the unfinished file its name.
 fn finish(disk: &Disk, file: &File, order: &Order<'_>) -> Result<u64, DiskError> {
-    let path = disk.path(order.name, Form { block: order.block, snapshot: order.snapshot });
+    let path = disk.path(order.name, order.form());
     file.sync_all().map_err(failed("sync", &path))?;
     copy::forget(file);
     fs::rename(disk.unfinished(order.name), &path).map_err(failed("name", &path))?;
     disk.sync()?;
-    Ok(file.metadata().map_err(failed("look at", &path))?.len())
+    Ok(file.metadata().map_err(failed("look at", &path))?.len() - order.form().head_bytes())
 }
 
 fn fill_holes(path: &Path) -> Result<(), DiskError> {
@@ -270,6 +306,6 @@ fn fits(needed_bytes: u64, left_bytes: u64) -> Result<(), DiskError> {
     }
 }
 
-fn whole_mib(bytes: u64) -> u64 {
+pub(crate) fn whole_mib(bytes: u64) -> u64 {
     bytes.div_ceil(MIB).saturating_mul(MIB)
 }

@@ -8,6 +8,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`Disks`] | makes, grows, copies and erases the files; opens and closes them |
+//! | [`mirror`] | joins such files on several machines into one volume |
 //! | [`nfs`] | mounts exports, and never waits long for their servers |
 //!
 //! Everything here blocks, and knows nothing of the cluster: what is to be made or erased, and why, is decided elsewhere.
@@ -25,6 +26,7 @@ mod disk;
 mod error;
 mod files;
 mod loop_device;
+pub mod mirror;
 mod mount;
 pub mod nfs;
 mod open;

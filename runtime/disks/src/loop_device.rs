@@ -56,7 +56,7 @@ mod raw {
 #[derive(Debug)]
 pub(crate) struct LoopDevice {
     name: String,
-    pub(crate) device: File,
+    device: File,
 }
 
 /// For how long a device is its file's.
@@ -116,6 +116,11 @@ impl LoopDevice {
 
     pub(crate) fn path(&self) -> PathBuf {
         Path::new("/dev").join(&self.name)
+    }
+
+    /// Its major and minor.
+    pub(crate) fn number(&self) -> Result<u64, DiskError> {
+        Ok(self.device.metadata().map_err(failed("look at", &self.path()))?.rdev())
     }
 
     pub(crate) fn life(&self) -> Life {

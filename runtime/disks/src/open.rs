@@ -4,20 +4,23 @@
 //! from there. While it is frozen, `open/<name>.frozen` exists, and existed before.
 
 use std::fs::{self, File, Permissions};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use podium_init::ext4::{self, BLOCK_BYTES, Superblock, VOLUME_UUID};
 use rustix::mount::{UnmountFlags, unmount};
 use sha2::{Digest as _, Sha256};
 
-use crate::disk::{Form, Found, is_mounted};
+use crate::disk::{Form, Found, Purpose, is_mounted};
 use crate::error::{DiskError, failed, unless_gone};
 use crate::files::Disks;
 use crate::loop_device::{Life, LoopDevice};
 use crate::mount;
 
 const MOUNTS: &str = "open";
+/// The major number of md's devices.
+const MD: u32 = 9;
 const FROZEN: &str = "frozen";
 /// - `errors=remount-ro`: as for STATE.
 /// - `noinit_itable`: the file was all zeroes, so no thread needs to write them.
@@ -33,20 +36,7 @@ impl Disks {
     pub fn mount(&self, name: &str, options: &[String]) -> Result<PathBuf, DiskError> {
         let _turn = self.turns.take(name)?;
         let (found, device) = self.attached(name, false)?;
-        let folder = self.mount_point(name);
-        if !is_mounted(&folder) {
-            let options = [&[OPTIONS.to_owned()], options].concat();
-            let mounted = mount::detached("ext4", &device.path().to_string_lossy(), &options);
-            let above = self.layout.state.join(MOUNTS);
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
-            made.map_err(failed("make", &above))?;
-            mount::put(&mounted.map_err(failed("mount", &found.path))?, &folder)?;
-        }
-        if !mount::each(options).any(|option| option == "ro") {
-            fit(&device, &folder, found.bytes)?;
-            make_own(&device, &folder, name).map_err(failed("prepare", &folder))?;
-        }
-        Ok(folder)
+        self.mount_device(name, (&device.path(), found.bytes), options)
     }
 
     /// Opens a block volume, and gives its device.
@@ -73,12 +63,7 @@ impl Disks {
             Err(DiskError::Name(_)) => return Ok(()),
             turn => turn?,
         };
-        let folder = self.mount_point(name);
-        if is_mounted(&folder) {
-            unmount(&folder, UnmountFlags::empty()).map_err(failed("unmount", &folder))?;
-        }
-        // That also takes it from the namespaces of pods that have a copy of the machine's mounts.
-        unless_gone(fs::remove_dir(&folder)).map_err(failed("remove", &folder))?;
+        self.unmount(name)?;
         match self.get(name) {
             Ok(found) if found.form.block => {
                 LoopDevice::of(&found.path)?.map_or(Ok(()), LoopDevice::detach)
@@ -88,12 +73,67 @@ impl Disks {
         }
     }
 
-    /// Lets what is open follow a file that has grown. A file system that is not mounted does so when it is.
-    pub(crate) fn grow_open(&self, name: &str, file: &Path, bytes: u64) -> Result<(), DiskError> {
-        let Some(device) = LoopDevice::of(file)? else { return Ok(()) };
-        device.follow_size()?;
+    /// The file system of a device of so many bytes.
+    pub(crate) fn mount_device(
+        &self,
+        name: &str,
+        (device, bytes): (&Path, u64),
+        options: &[String],
+    ) -> Result<PathBuf, DiskError> {
         let folder = self.mount_point(name);
-        if is_mounted(&folder) { fit(&device, &folder, bytes) } else { Ok(()) }
+        if !is_mounted(&folder) {
+            let options = [&[OPTIONS.to_owned()], options].concat();
+            let mounted = mount::detached("ext4", &device.to_string_lossy(), &options);
+            let above = self.layout.state.join(MOUNTS);
+            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
+            made.map_err(failed("make", &above))?;
+            mount::put(&mounted.map_err(failed("mount", Path::new(name)))?, &folder)?;
+        }
+        if !mount::each(options).any(|option| option == "ro") {
+            self.fit_mounted(name, device, bytes)?;
+            make_own(&open(device)?, &folder, name).map_err(failed("prepare", &folder))?;
+        }
+        Ok(folder)
+    }
+
+    pub(crate) fn is_mounted(&self, name: &str) -> bool {
+        is_mounted(&self.mount_point(name))
+    }
+
+    pub(crate) fn unmount(&self, name: &str) -> Result<(), DiskError> {
+        let folder = self.mount_point(name);
+        if is_mounted(&folder) {
+            unmount(&folder, UnmountFlags::empty()).map_err(failed("unmount", &folder))?;
+        }
+        // That also takes it from the namespaces of pods that have a copy of the machine's mounts.
+        unless_gone(fs::remove_dir(&folder)).map_err(failed("remove", &folder))
+    }
+
+    /// Lets what is open follow a file that has grown. A file system that is not mounted does so when it is, and a mirrored one when
+    /// all its copies have.
+    pub(crate) fn grow_open(&self, name: &str, found: &Found, bytes: u64) -> Result<(), DiskError> {
+        let device = LoopDevice::of(&found.path)?;
+        device.as_ref().map_or(Ok(()), LoopDevice::follow_size)?;
+        match (found.form.purpose, device) {
+            (Purpose::Copy, _) => self.mirror(name)?.follow_file(&found.path),
+            (_, Some(device)) => self.fit_mounted(name, &device.path(), bytes),
+            (_, None) => Ok(()),
+        }
+    }
+
+    /// Grows a file system that is mounted to so many bytes, if it has fewer.
+    pub(crate) fn fit_mounted(
+        &self,
+        name: &str,
+        device: &Path,
+        bytes: u64,
+    ) -> Result<(), DiskError> {
+        let (folder, blocks) = (self.mount_point(name), bytes / BLOCK_BYTES);
+        let present = || Superblock::read(&open(device)?).map_err(failed("read", device));
+        if !is_mounted(&folder) || present()?.blocks >= blocks {
+            return Ok(());
+        }
+        ext4::resize(&open(&folder)?, blocks).map_err(failed("grow", &folder))
     }
 
     /// Does something while the file is whole and nobody writes to it. The caller has its turn.
@@ -103,27 +143,45 @@ impl Disks {
         found: &Found,
         work: impl FnOnce() -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
-        let folder = self.mount_point(name);
-        if !is_mounted(&folder) {
-            return match LoopDevice::of(&found.path)? {
-                None => work(),
-                Some(_) => Err(DiskError::InUse(name.to_owned())),
+        if !self.is_mounted(name) {
+            return match self.is_in_use(name, &found.path)? {
+                false => work(),
+                true => Err(DiskError::InUse(name.to_owned())),
             };
         }
-        let (root, mark) = (open(&folder)?, folder.with_extension(FROZEN));
-        File::create(&mark).map_err(failed("make", &mark))?;
-        if let Err(error) = ext4::freeze(&root) {
-            // If it is frozen, then by somebody else, who will thaw it.
-            let _ = fs::remove_file(&mark);
-            return Err(failed("freeze", &folder)(error));
-        }
+        self.freeze(name)?;
         let done = work();
-        thaw(&mark).and(done)
+        self.thaw(name).and(done)
+    }
+
+    /// One that is not mounted is left as it is, and one that was frozen here.
+    pub(crate) fn freeze(&self, name: &str) -> Result<(), DiskError> {
+        let folder = self.mount_point(name);
+        if !is_mounted(&folder) {
+            return Ok(());
+        }
+        let (root, mark) = (open(&folder)?, folder.with_extension(FROZEN));
+        let was_marked = mark.exists();
+        File::create(&mark).map_err(failed("make", &mark))?;
+        match ext4::freeze(&root) {
+            Err(error) if was_marked && error.kind() == ErrorKind::ResourceBusy => Ok(()),
+            Err(error) => {
+                // If it is frozen, then by somebody else, who will thaw it.
+                let _ = fs::remove_file(&mark);
+                Err(failed("freeze", &folder)(error))
+            }
+            Ok(()) => Ok(()),
+        }
+    }
+
+    pub(crate) fn thaw(&self, name: &str) -> Result<(), DiskError> {
+        let mark = self.mount_point(name).with_extension(FROZEN);
+        if mark.exists() { thaw(&mark) } else { Ok(()) }
     }
 
     fn attached(&self, name: &str, block: bool) -> Result<(Found, LoopDevice), DiskError> {
         let found = self.get(name)?;
-        if found.form != (Form { block, snapshot: false }) {
+        if found.form != (Form { block, purpose: Purpose::Volume }) {
             return Err(DiskError::Mode(name.to_owned()));
         }
         let device = match LoopDevice::of(&found.path)? {
@@ -148,7 +206,14 @@ impl Disks {
 pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
     let marks = entries.map(|it| it.path()).filter(|it| it.extension() == Some(FROZEN.as_ref()));
-    marks.map(|mark| thaw(&mark)).collect::<Vec<_>>().into_iter().collect()
+    let (mirrored, plain): (Vec<_>, Vec<_>) = marks.partition(|mark| {
+        fs::metadata(mark.with_extension("")).is_ok_and(|it| rustix::fs::major(it.dev()) == MD)
+    });
+    for mark in mirrored {
+        // It waits while a gate holds, and the caller is the one to see to that.
+        std::thread::Builder::new().spawn(move || thaw(&mark)).map_err(failed("thaw in", state))?;
+    }
+    plain.iter().map(|mark| thaw(mark)).collect::<Vec<_>>().into_iter().collect()
 }
 
 fn thaw(mark: &Path) -> Result<(), DiskError> {
@@ -159,21 +224,11 @@ fn thaw(mark: &Path) -> Result<(), DiskError> {
     fs::remove_file(mark).map_err(failed("remove", mark))
 }
 
-/// Grows a mounted file system to so many bytes, if it has fewer.
-fn fit(device: &LoopDevice, folder: &Path, bytes: u64) -> Result<(), DiskError> {
-    let present = Superblock::read(&device.device).map_err(failed("read", &device.path()))?;
-    let blocks = bytes / BLOCK_BYTES;
-    if present.blocks >= blocks {
-        return Ok(());
-    }
-    ext4::resize(&open(folder)?, blocks).map_err(failed("grow", folder))
-}
-
 /// A file system that comes from a template or from another volume gets a UUID that follows from its own name.
-fn make_own(device: &LoopDevice, folder: &Path, name: &str) -> std::io::Result<()> {
+fn make_own(device: &File, folder: &Path, name: &str) -> std::io::Result<()> {
     let mut own = [0; 16];
     own.copy_from_slice(&Sha256::digest(name)[..16]);
-    let present = Superblock::read(&device.device)?.uuid;
+    let present = Superblock::read(device)?.uuid;
     if present == VOLUME_UUID {
         // Databases refuse a folder that is not empty, and no fsck will need it.
         unless_gone(fs::remove_dir(folder.join("lost+found")))?;

@@ -23,6 +23,10 @@ pub(crate) struct Turn<'a> {
 }
 
 impl Turns {
+    pub(crate) fn is_taken(&self, name: &str) -> bool {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner).contains(name)
+    }
+
     pub(crate) fn take<'a>(&'a self, name: &'a str) -> Result<Turn<'a>, DiskError> {
         check_name(name)?;
         let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);

@@ -43,7 +43,8 @@ impl Machine {
         ext4::make(&at(VOLUMES[1].name), &disk).expect("a file system");
         plug(&disk, &at("disks/data"));
         let (given, templates) = (vec!["data".to_owned()], folder.path().to_owned());
-        let layout = Layout { state: at("state"), others: at("disks"), given, templates };
+        let layout =
+            Layout { state: at("state"), others: at("disks"), given, templates, run: at("run") };
         Self { disks: Disks::new(layout.clone()), layout, disk, _folder: folder }
     }
 
@@ -192,6 +193,25 @@ fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
     ["a", "b"].iter().for_each(|name| machine.disks.close(name).expect("closed"));
     let uuid = |name| Superblock::read(&File::open(machine.file(name)).unwrap()).unwrap().uuid;
     assert_ne!(uuid("a.ext4"), uuid("b.ext4"));
+}
+
+#[test]
+fn a_file_comes_from_its_parts_whole_or_not_at_all_and_only_they_are_read_again() {
+    let machine = Machine::new();
+    let parts = || [(MIB, vec![1; 8]), (40 * MIB, vec![2; 8])].map(Ok).into_iter();
+    let (snapshot, room) = (Order { snapshot: true, ..order("a", 64) }, machine.room_mib());
+    let cut = parts().chain([Err(ErrorKind::UnexpectedEof.into())]);
+    assert!(machine.disks.fill(&snapshot, cut).is_err());
+    assert!(machine.disks.fill(&order("a", 32), parts()).is_err(), "a part lies behind its end");
+    assert_eq!(machine.disks.size("a").expect("a disk"), None);
+    assert_eq!(machine.disks.fill(&snapshot, parts()).expect("filled"), 64 * MIB);
+    assert!(machine.room_mib() + 2 >= room, "holes take no room");
+    let (bytes, read) = machine.disks.read_snapshot("a", MIB).expect("a snapshot");
+    let read: Vec<_> =
+        read.map(|it| it.map(|(at, data)| (at, data[7], data[8])).expect("read")).collect();
+    assert_eq!((bytes, read), (64 * MIB, vec![(MIB, 1, 0), (40 * MIB, 2, 0)]));
+    machine.disks.fill(&order("b", 64), parts()).expect("filled");
+    assert!(matches!(machine.disks.read_snapshot("b", MIB), Err(DiskError::InUse(_))));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::reference::Reference;
+use crate::signature::SignatureRule;
 
 /// How images are got.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub struct Config {
     pub registries: BTreeMap<String, Registry>,
     /// PEM file of the certificate authorities that registries are trusted by unless they have one of their own.
     pub authorities: PathBuf,
+    /// Who has to have signed which images.
+    pub signatures: Vec<SignatureRule>,
     /// What an image may at most be.
     pub limits: Limits,
     /// Images that are never deleted, whoever uses them.
@@ -110,6 +113,7 @@ impl Default for Config {
         Self {
             registries: BTreeMap::new(),
             authorities: PathBuf::from("/etc/ssl/certs/ca-certificates.crt"),
+            signatures: Vec::new(),
             limits: Limits::default(),
             pinned: BTreeSet::new(),
             parallel_layers: 3,

@@ -16,12 +16,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Timespec, Timestamps, XattrFlags};
 
 use crate::reference::Digest;
-use crate::store::{Store, StoreError};
+use crate::store::{ATTRIBUTE_BYTES_MAX, Store, StoreError};
 
 /// How overlayfs marks a folder that shows nothing of the layers below.
 const OPAQUE: &str = "trusted.overlay.opaque";
-/// Longer lists and values do not exist on any file system (xattr(7)).
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// One layer of an image.
 struct Layer {
@@ -51,7 +49,7 @@ pub(crate) fn make_folders(
     if inherited.is_empty() {
         return Ok(false);
     }
-    if store.layer(own).is_dir() {
+    if store.has_whole(own)? {
         return Ok(true);
     }
     let target = store.unpacking()?;

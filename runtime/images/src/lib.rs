@@ -10,6 +10,8 @@
 //!   Docker's older archives have no digests of layers: there the diff id alone counts.
 //! - A file or folder under its final name is whole, whatever happened to the machine; see [`Images::open`].
 //! - Layers are shared between images and never change once they have their name.
+//! - What [`Images::usable`] and a pull give out has the signature that its name asks for, is for the login that asks, and its layers were
+//!   seen whole by this process: however it came here.
 //! - Nothing in an image reaches outside its layer's folder, is a device, or takes more than [`Limits`] allow.
 //!
 //! Specifications: OCI image and distribution; Docker's schema 2, which says the same in other words.
@@ -27,6 +29,7 @@ mod manifest;
 mod pull;
 mod reference;
 mod registry;
+mod signature;
 mod store;
 mod unpack;
 mod usage;
@@ -43,6 +46,7 @@ pub use manifest::ImageDefaults;
 pub use pull::{Neighbour, PullError};
 pub use reference::{Digest, Reference, ReferenceError};
 pub use registry::RegistryError;
+pub use signature::SignatureRule;
 pub use store::{Collected, StoreError, StoredImage};
 pub use unpack::UnpackError;
 pub use usage::{DiskSpace, Thresholds, Usage};
@@ -188,17 +192,35 @@ impl Images {
         artifact::open(&self.inner.config, place).await
     }
 
-    /// The image that `reference` led to last, if all of it is here. Asks no registry.
+    /// The image that `reference` led to last, if a pod with these logins at its registry may use it as it is. Otherwise it has to be pulled,
+    /// which says what is wrong, or mends it. Asks no registry.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if its layers cannot be read just now.
+    pub async fn usable(
+        &self,
+        reference: &Reference,
+        logins: &[Credential],
+    ) -> Result<Option<ContainerImage>, StoreError> {
+        let Inner { store, config, leases, .. } = &*self.inner;
+        let Some(record) = self.record(reference) else { return Ok(None) };
+        let rule = signature::rule_for(&config.signatures, reference);
+        if !rule.is_none_or(|rule| store.is_signed(&record.digest, rule))
+            || !store.is_for(&record.digest, reference.host(), logins)
+        {
+            return Ok(None);
+        }
+        let _layers = leases.take(record.diff_ids.iter().chain([&record.digest]));
+        let (store, diff_ids) = (store.clone(), record.diff_ids.clone());
+        let is_whole = pull::blocking(move || store.has_all_whole(&diff_ids)).await?;
+        Ok(is_whole.then(|| self.image(reference.clone(), record)))
+    }
+
+    /// The image that `reference` led to last, if all of it is here: to tell of it. Pods get theirs by [`Images::usable`].
     #[must_use]
     pub fn get(&self, reference: &Reference) -> Option<ContainerImage> {
-        let _not_collecting = self.inner.leases.hold();
-        let record = match (self.inner.store.find(reference), reference.digest()) {
-            (Some(record), _) => record,
-            // By digest, the same content under another name will do.
-            (None, Some(digest)) => self.inner.store.image(digest)?,
-            (None, None) => return None,
-        };
-        Some(self.image(reference.clone(), record))
+        Some(self.image(reference.clone(), self.record(reference)?))
     }
 
     /// Every name with its image, in the names' order.
@@ -261,6 +283,13 @@ impl Images {
         let store = self.inner.store.clone();
         pull::blocking(move || store.sweep()).await?;
         Ok(collected)
+    }
+
+    fn record(&self, reference: &Reference) -> Option<ImageRecord> {
+        let _not_collecting = self.inner.leases.hold();
+        // By digest, the same content under another name will do.
+        let store = &self.inner.store;
+        store.find(reference).or_else(|| store.image(reference.digest()?))
     }
 
     fn pulling<'a>(&'a self, reference: &'a Reference, platform: &'a Platform) -> Pull<'a> {

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use crate::config::{Limits, Platform};
 use crate::pull::{Unusable, blocking, chain, unpack_file};
 use crate::reference::{Digest, Reference};
+use crate::signature::rule_for;
 use crate::store::{ImageRecord, NameRecord, StoreError};
 use crate::unpack::UnpackError;
 use crate::usage::DiskSpace;
@@ -135,14 +136,27 @@ fn take(
         let found = entry.read(archive, &name, &offer.platform).map_err(about)?;
         // Until it has a name, nothing else keeps an image.
         leases.push(inner.leases.take([&found.digest]));
+        check_signature(inner, &name, &found.digest).map_err(about)?;
         let record = unpack_image(inner, archive, found).map_err(about)?;
         taken.push((name, record));
     }
     for (name, record) in &taken {
         let (reference, digest) = (name.clone(), record.digest.clone());
+        inner.store.open_to_all(&digest)?;
         inner.store.put_name(&NameRecord { reference, digest, is_loaded: true })?;
     }
     Ok(taken)
+}
+
+/// An image that no pod could use is refused here, where somebody reads why.
+fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<(), LoadError> {
+    match rule_for(&inner.config.signatures, name) {
+        Some(rule) if !inner.store.is_signed(image, rule) => Err(invalid(format!(
+            "imageSignatures asks for a signature of {}, and archives carry none",
+            rule.images
+        ))),
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn unpack_image(inner: &Inner, archive: &Archive, found: Found) -> Result<ImageRecord, LoadError> {
@@ -150,8 +164,10 @@ fn unpack_image(inner: &Inner, archive: &Archive, found: Found) -> Result<ImageR
     let mut diff_ids: Vec<Digest> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
     let folders = inherit::digest(&diff_ids);
     let _layers = inner.leases.take(diff_ids.iter().chain([&folders]));
-    for layer in layers.iter().filter(|layer| !inner.store.layer(&layer.diff_id).is_dir()) {
-        unpack_layer(inner, archive, layer)?;
+    for layer in &layers {
+        if !inner.store.has_whole(&layer.diff_id)? {
+            unpack_layer(inner, archive, layer)?;
+        }
     }
     if inherit::make_folders(&inner.store, &diff_ids, &folders)? {
         diff_ids.push(folders);

@@ -3,6 +3,7 @@
 
 mod layer;
 mod neighbours;
+mod signatures;
 
 use std::sync::Arc;
 
@@ -55,6 +56,20 @@ pub enum PullError {
         expected: Digest,
         /// What it is.
         actual: Digest,
+    },
+    /// The machine's config asks for a signature, and the image has none that counts.
+    #[error(
+        "failed to pull image {reference:?}: {digest} is not signed by a key that imageSignatures has for {rule} ({others} other signatures)"
+    )]
+    Unsigned {
+        /// What was asked for.
+        reference: String,
+        /// What it led to.
+        digest: Digest,
+        /// Which images the rule is for.
+        rule: String,
+        /// How many it has that do not count.
+        others: usize,
     },
     /// The image's documents make no sense.
     #[error("failed to pull image {reference:?}: {reason}")]
@@ -138,14 +153,18 @@ impl Pull<'_> {
         &self,
         credential: Option<&Credential>,
     ) -> Result<ImageRecord, PullError> {
-        let resolved = self.resolve(credential).await?;
+        let (resolved, login) = self.resolve(credential).await?;
         let layers = &resolved.manifest.layers;
         let documents =
             [&resolved.digest, &resolved.manifest_digest, &resolved.manifest.config.digest];
         let _documents = self.leases.take(documents);
         let _downloads = self.leases.take(layers.iter().map(|layer| &layer.digest));
-        if let Some(record) = self.store.image(&resolved.digest)
-            && record.manifest == resolved.manifest_digest
+        self.signed(&resolved.endpoint, &resolved.digest).await?;
+        self.note_login(&resolved.digest, login)?;
+        let here = self.store.image(&resolved.digest);
+        let _here = self.leases.take(here.iter().flat_map(|record| &record.diff_ids));
+        if let Some(record) = here.filter(|record| record.manifest == resolved.manifest_digest)
+            && self.has_whole(&record.diff_ids).await?
         {
             self.name(&record)?;
             return Ok(record);
@@ -180,6 +199,27 @@ impl Pull<'_> {
         Ok(record)
     }
 
+    /// Notes for whom the image is. What has been for everybody stays so.
+    fn note_login(&self, image: &Digest, login: Option<&Credential>) -> Result<(), PullError> {
+        let noted = match login {
+            None => self.store.open_to_all(image),
+            Some(_) if self.has_for(image, login) => Ok(()),
+            Some(login) => self.store.add_login(image, self.reference.host(), login),
+        };
+        noted.map_err(|source| self.disk(source))
+    }
+
+    /// Whether the image is here, and may be used with this login.
+    fn has_for(&self, image: &Digest, login: Option<&Credential>) -> bool {
+        let logins = login.map(std::slice::from_ref).unwrap_or_default();
+        self.store.image(image).is_some() && self.store.is_for(image, self.reference.host(), logins)
+    }
+
+    async fn has_whole(&self, diff_ids: &[Digest]) -> Result<bool, PullError> {
+        let (store, diff_ids) = (self.store.clone(), diff_ids.to_vec());
+        blocking(move || store.has_all_whole(&diff_ids)).await.map_err(|source| self.disk(source))
+    }
+
     fn name(&self, record: &ImageRecord) -> Result<(), PullError> {
         let (reference, digest) = (self.reference.clone(), record.digest.clone());
         let before = self.store.named(&reference);
@@ -188,15 +228,19 @@ impl Pull<'_> {
         self.store.put_name(&name).map_err(|source| self.disk(source))
     }
 
-    /// Asks one place after the other.
-    async fn resolve(&self, credential: Option<&Credential>) -> Result<Resolved, PullError> {
+    /// Asks one place after the other. Gives the credential back if it was needed: a mirror serves all pods of the machine.
+    async fn resolve<'c>(
+        &self,
+        credential: Option<&'c Credential>,
+    ) -> Result<(Resolved, Option<&'c Credential>), PullError> {
         let failed = |places| PullError::Registry { reference: self.reference.to_string(), places };
         let endpoints = endpoints(self.config, self.reference, credential)
             .map_err(|error| failed(vec![error]))?;
         let mut places = Vec::new();
-        for endpoint in endpoints {
-            match self.resolve_at(&endpoint).await {
-                Ok(resolved) => return Ok(resolved),
+        for (count, endpoint) in (1..).zip(&endpoints) {
+            let login = credential.filter(|_| count == endpoints.len());
+            match self.resolve_at(endpoint, login).await {
+                Ok(resolved) => return Ok((resolved, login)),
                 Err(PullError::Registry { places: more, .. }) => places.extend(more),
                 // A place that answers with something wrong is not made right by another one.
                 Err(error) => return Err(error),
@@ -205,8 +249,13 @@ impl Pull<'_> {
         Err(failed(places))
     }
 
-    async fn resolve_at(&self, endpoint: &Arc<Endpoint>) -> Result<Resolved, PullError> {
-        let bytes = self.fetch_manifest(endpoint, self.reference.selector()).await?;
+    async fn resolve_at(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        login: Option<&Credential>,
+    ) -> Result<Resolved, PullError> {
+        let is_known = self.reference.digest().is_some_and(|digest| self.has_for(digest, login));
+        let bytes = self.fetch_manifest(endpoint, self.reference.selector(), is_known).await?;
         let digest = Digest::of(&bytes);
         if let Some(expected) = self.reference.digest() {
             self.verify("manifest", expected, &digest)?;
@@ -223,7 +272,8 @@ impl Pull<'_> {
                     });
                 };
                 self.keep(&digest, &bytes)?;
-                let bytes = self.fetch_manifest(endpoint, chosen.as_str()).await?;
+                let is_known = self.has_for(&digest, login);
+                let bytes = self.fetch_manifest(endpoint, chosen.as_str(), is_known).await?;
                 self.verify("manifest", chosen, &Digest::of(&bytes))?;
                 match self.document(&bytes)? {
                     Document::Manifest(manifest) => {
@@ -240,13 +290,15 @@ impl Pull<'_> {
         Ok(Resolved { endpoint: Arc::clone(endpoint), digest, manifest_digest, manifest })
     }
 
-    /// A manifest, from the store if it is known by digest.
+    /// A manifest; from the store only if it is of an image that who asks may use already. To know a private image's digest is not enough.
     async fn fetch_manifest(
         &self,
         endpoint: &Endpoint,
         selector: &str,
+        is_known: bool,
     ) -> Result<Vec<u8>, PullError> {
-        if let Some(bytes) = selector.parse().ok().and_then(|digest| self.store.blob(&digest)) {
+        let digest = selector.parse().ok().filter(|_| is_known);
+        if let Some(bytes) = digest.and_then(|digest| self.store.blob(&digest)) {
             return Ok(bytes);
         }
         let fetch =
@@ -256,21 +308,12 @@ impl Pull<'_> {
 
     async fn configuration(&self, resolved: &Resolved) -> Result<Configuration, PullError> {
         let expected = &resolved.manifest.config.digest;
-        let bytes = match self.store.blob(expected) {
-            Some(bytes) => bytes,
-            None => {
-                let fetch = || {
-                    resolved.endpoint.blob(
-                        self.reference.repository(),
-                        expected.as_str(),
-                        CONFIGURATION_BYTES_MAX,
-                    )
-                };
-                self.patiently(fetch).await?.to_vec()
-            }
-        };
+        // Never from the store, where it may be that of a private image.
+        let repository = self.reference.repository();
+        let fetch =
+            || resolved.endpoint.blob(repository, expected.as_str(), CONFIGURATION_BYTES_MAX);
+        let bytes = self.patiently(fetch).await?;
         self.verify("config", expected, &Digest::of(&bytes))?;
-        self.keep(expected, &bytes)?;
         serde_json::from_slice(&bytes)
             .map_err(|error| self.invalid(format!("its configuration cannot be read: {error}")))
     }

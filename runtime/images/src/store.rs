@@ -2,14 +2,20 @@
 //! name is whole.
 //!
 //! ```text
-//! blobs/sha256/<digest>     manifests and configurations, as the registry sent them
+//! blobs/sha256/<digest>     manifests, as the registry sent them
 //! layers/<diff id>/         unpacked layers, and folders for some images (see `inherit`)
 //! packed/<digest>           layers as they came, for other machines; not synced, and gone with any collection
 //! implied/<diff id>         paths of folders that a layer does not list, with a zero behind each
+//! sums/<diff id>            what a layer's folder was when it was unpacked (see `sums`)
+//! signatures/<digest>       those of an image that have counted (see `access`)
+//! logins/<digest>           of a private image: marks of the logins that it was given to
 //! images/<digest>           ImageRecord, by the digest of what the reference led to
 //! names/<hash>              NameRecord: a reference and the digest it led to last
 //! ingest/                   downloads (kept, to be taken up again), and layers being unpacked or deleted (worthless after a restart)
 //! ```
+
+mod access;
+mod sums;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -29,6 +35,11 @@ use crate::manifest::ImageDefaults;
 use crate::reference::{Digest, Reference};
 use crate::usage::DiskSpace;
 
+pub(crate) use sums::ATTRIBUTE_BYTES_MAX;
+
+/// The folders in which all goes by a digest, and stays as long as an image needs that.
+const BY_DIGEST: [&str; 8] =
+    ["blobs/sha256", "layers", "packed", "implied", "sums", "signatures", "logins", "ingest"];
 /// The extension of what is to be deleted.
 const ASIDE: &str = "aside";
 
@@ -104,13 +115,14 @@ pub(crate) struct Store {
     root: PathBuf,
     /// Makes temporary names.
     count: Arc<AtomicU64>,
+    seen: Arc<sums::Seen>,
 }
 
 impl Store {
     /// Opens the store, and clears what a crash left half done.
     pub(crate) fn open(root: PathBuf) -> Result<Self, StoreError> {
-        let store = Self { root, count: Arc::default() };
-        for folder in ["blobs/sha256", "layers", "packed", "implied", "images", "names", "ingest"] {
+        let store = Self { root, count: Arc::default(), seen: Arc::default() };
+        for folder in BY_DIGEST.into_iter().chain(["images", "names"]) {
             let path = store.root.join(folder);
             fs::create_dir_all(&path).map_err(StoreError::of("make", &path))?;
         }
@@ -156,15 +168,6 @@ impl Store {
     fn temporary(&self, kind: &str) -> PathBuf {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         self.root.join("ingest").join(format!("{number}.{kind}"))
-    }
-
-    /// Gives an unpacked layer, already durable, its name. If the content has that name already, nothing is to be done.
-    pub(crate) fn adopt_layer(&self, unpacked: &Path, diff_id: &Digest) -> Result<(), StoreError> {
-        let path = self.layer(diff_id);
-        match fs::rename(unpacked, &path) {
-            Err(error) if !path.is_dir() => Err(StoreError::of("name the layer", &path)(error)),
-            _ => sync_folder(&self.root.join("layers")),
-        }
     }
 
     /// Notes which folders a layer does not list. To be done before the layer gets its name.
@@ -275,8 +278,9 @@ impl Store {
             needed.extend([image.digest, image.manifest, image.config]);
             needed.extend(image.diff_ids);
         }
+        self.seen.retain(|layer| needed.contains(layer));
         let needed: BTreeSet<&str> = needed.iter().map(Digest::hex).collect();
-        for folder in ["blobs/sha256", "layers", "packed", "implied", "ingest"] {
+        for folder in BY_DIGEST {
             for path in self.paths(folder)? {
                 let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
                 // With an extension it is somebody's work in progress, or set aside already.

@@ -140,3 +140,21 @@ fn a_rig_keeps_its_entry_true_and_takes_only_its_own_away() {
     assert_eq!(content(&ours)["users"], json!([]));
     assert_eq!(content(&taken), others);
 }
+
+#[test]
+fn another_authority_and_key_go_where_the_old_are_and_nowhere_else() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let files = ["config", "missing"].map(|name| folder.path().join(name));
+    let old = demo("https://10.0.2.11:6443", "one");
+    let other = Context { name: "other".to_owned(), ..demo("https://10.0.3.11:6443", "two") };
+    for context in [&old, &other] {
+        add(&files[0], context, None).expect("merged");
+    }
+    let both = demo("https://10.0.2.11:6443", "three-----END CERTIFICATE-----\none");
+    let new = Context { user: super::super::user("another", "key"), ..both };
+    assert_eq!(follow(&files, &old, &new).expect("renewed"), files[..1]);
+    assert!(follow(&files, &new, &new).expect("nothing to do").is_empty());
+    let read = |name| super::super::read(&files, Some(name)).expect("read");
+    assert_eq!((read("demo"), read("other")), (new, other));
+    add(&files[0], &old, None).expect("it is known as the same cluster");
+}

@@ -138,6 +138,40 @@ netboot: {machine: {install: {disk: {kind: nvme}}}}",
 }
 
 #[test]
+fn a_token_to_join_by_is_for_who_forms_no_cluster() {
+    let token = "  joinToken: AQECAwQFBgcICQoLDA0ODw";
+    let mut document: document::Document = serde_saphyr::from_str(&with(token)).expect("YAML");
+    let mut read = |expect| {
+        document.cluster.expect = expect;
+        decode(&document.to_yaml().expect("YAML"))
+    };
+    assert_eq!(read(Some(0)).expect("a good document").level, 5);
+    assert_eq!(read(None).expect_err("it would be alone").problems[0].field, "cluster.joinToken");
+}
+
+#[test]
+fn a_rule_for_signatures_that_would_fit_no_image_or_ask_for_nothing_is_refused() {
+    let key = "MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw==";
+    let keys =
+        format!(r#"keys: ["-----BEGIN PUBLIC KEY-----\n{key}\n-----END PUBLIC KEY-----\n"]"#);
+    let rules = format!("[{{images: '*', {keys}}}, {{images: 'a.b:5000/c', unsigned: true}}]");
+    let good = config(&format!("imageSignatures: {rules}"));
+    let counts: Vec<usize> = good.image_signatures.iter().map(|rule| rule.keys.len()).collect();
+    assert_eq!((good.level, counts), (5, vec![1, 0]));
+    for (rule, field) in [
+        (format!("images: busybox, {keys}"), "images"),
+        (format!("images: 'docker.io/library/busybox:1', {keys}"), "images"),
+        (format!("images: 'docker.io/*', {keys}"), "images"),
+        ("images: docker.io".to_owned(), "keys"),
+        (format!("images: docker.io, unsigned: true, {keys}"), "keys"),
+        ("images: docker.io, keys: [nonsense]".to_owned(), "keys[0]"),
+    ] {
+        let error = decode(&with(&format!("imageSignatures: [{{{rule}}}]"))).expect_err(&rule);
+        assert_eq!(error.problems[0].field, format!("imageSignatures[0].{field}"));
+    }
+}
+
+#[test]
 fn the_schema_for_editors_is_that_of_the_document() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/machine-config.schema.json");
     let schema = schemars::schema_for!(document::Document);

@@ -3,10 +3,10 @@
 //! ```text
 //! arriving (before conntrack)  a pod's link . source not in "links" → dropped;  tunnels between nodes are not tracked
 //! entering (before services)   to a pod's or a Service's address → "inward": from no pod, tunnel or node → dropped
-//! input                        VXLAN from no node → dropped;  what a pod begins → "sender";  "judged"
-//! forward                      marked → passes;  metadata;  "client";  "server";  "judged"
+//! input                        VXLAN from no node → dropped;  what a pod begins → copies, "sender";  "judged"
+//! forward                      marked → passes;  copies;  metadata;  "client";  "server";  "judged"
 //! output                       the tunnel's own, to a pod → dropped
-//!                              the gateway's → "gateway": marked → passes;  metadata;  "server";  "judged"
+//!                              the gateway's → "gateway": marked → passes;  copies;  metadata;  "server";  "judged"
 //! departing                    to a pod's address → "to-pods": by no link of a pod, the tunnel or the node itself → dropped
 //! postrouting                  the gateway's, to a pod → the gateway's own address
 //! judged                       the generation has ended meanwhile → dropped;  marked
@@ -65,6 +65,9 @@ const METADATA_PORTS: [Ports; 2] = [
     Ports { protocol: Protocol::Tcp, first: 54, last: u16::MAX },
 ];
 
+/// Where a node offers the copies of replicated volumes to other nodes, at its own address among the pods' (NVMe over TCP).
+const COPIES_PORT: u16 = 4420;
+
 /// The fixed part of one family's table, being written.
 pub(super) struct Base<'a> {
     pub(super) change: &'a mut Transaction,
@@ -79,6 +82,7 @@ impl Base<'_> {
         drops::write(self.change, self.family);
         self.change.chain("judged");
         self.arriving();
+        self.copies();
         self.input();
         if let Some(own) = self.own() {
             self.entering();
@@ -148,6 +152,9 @@ impl Base<'_> {
         let mut chain = self.chain(name);
         chain.then(Verdict::Accept, |it| {
             it.marked(generation);
+        });
+        chain.then(Verdict::Jump("to-copies"), |it| {
+            it.goes_to(Protocol::Tcp, COPIES_PORT);
         });
         for service in METADATA_SERVICES.into_iter().filter(|it| Family::of(*it) == family) {
             chain.then(Verdict::Jump("to-metadata"), |it| {
@@ -282,8 +289,24 @@ impl Base<'_> {
                 it.finds_neighbours();
             });
         }
+        chain.then(Verdict::Jump("to-copies"), |it| {
+            it.goes_to(Protocol::Tcp, COPIES_PORT);
+        });
         chain.otherwise(Verdict::Jump("sender"));
         chain.otherwise(Verdict::Goto("judged"));
+    }
+
+    /// A pod's own node stops it, behind the Services: the next would take a packet that is masqueraded for the node's.
+    fn copies(&mut self) {
+        let (around, family, own) = (self.around, self.family, self.own());
+        let mut chain = self.new_chain("to-copies");
+        for (range, own) in
+            of_family(&around.cluster_pods, family).filter_map(|it| Some((it, own?)))
+        {
+            chain.then(Reason::Copies.verdict(), |it| {
+                it.within(End::Destination, range).is_a_nodes(End::Destination, own);
+            });
+        }
     }
 
     fn lookups(&mut self) {

@@ -40,11 +40,13 @@ pub enum Reason {
     Tunnel = 5,
     /// It went to a cloud's metadata service.
     Metadata = 6,
+    /// It went to where a node offers the copies of replicated volumes.
+    Copies = 7,
 }
 
 impl Reason {
     /// In the order of their numbers.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Ingress,
         Self::Egress,
         Self::Closed,
@@ -52,6 +54,7 @@ impl Reason {
         Self::Stranger,
         Self::Tunnel,
         Self::Metadata,
+        Self::Copies,
     ];
 
     /// One word.
@@ -68,6 +71,7 @@ impl Reason {
             Self::Source => "drop-source",
             Self::Stranger => "drop-stranger",
             Self::Tunnel => "drop-tunnel",
+            Self::Copies => "drop-copies",
             Self::Metadata => "drop-metadata",
         }
     }
@@ -111,7 +115,7 @@ pub struct Drops {
     /// In the last ten minutes, the latest first.
     pub recent: Vec<Dropped>,
     /// Packets since the machine booted.
-    pub totals: [(Reason, u64); 7],
+    pub totals: [(Reason, u64); Reason::ALL.len()],
 }
 
 /// What the filter of the calling thread's network namespace has dropped. Blocks, briefly.

@@ -139,6 +139,15 @@ impl Match<'_, '_> {
         self.compare(true, &network)
     }
 
+    /// It is a node's own address among the pods', if it is in their range and all nodes' parts are as large as `own`.
+    pub(super) fn is_a_nodes(&mut self, end: End, own: Cidr) -> &mut Self {
+        let mut first = vec![0; octets(own.address).len()];
+        let bits = u128::MAX.checked_shr(own.prefix_length.into()).unwrap_or(0);
+        self.load(end, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..first.len()]);
+        first.last_mut().into_iter().for_each(|last| *last = 1);
+        self.compare(true, &first)
+    }
+
     pub(super) fn among(&mut self, end: End, set: &str) -> &mut Self {
         self.load(end, FIRST).rule.in_set(set, FIRST);
         self

@@ -223,3 +223,26 @@ fn a_node_that_starts_with_one_family_leaves_the_other_until_it_is_added() {
     );
     assert!(site.dataplane.add_family(config(family, 1)).is_err());
 }
+
+#[test]
+fn pods_keep_their_address_in_all_of_a_network_that_has_grown_also_when_their_node_starts_anew() {
+    let (mut site, family) = (Site::new(1), Family::V4);
+    // Somebody outside stands in for the pod of a node that has its part of the larger network.
+    let beyond = [10, 192, 0, 2];
+    site.outside.run(|| {
+        let mut netlink = Netlink::open().expect("rtnetlink");
+        let link = netlink.link("lan").expect("links").expect("the cable's end").index;
+        netlink.add_address(link, range(family, beyond, 32)).expect("an address");
+    });
+    site.near.route(range(family, beyond, 24).network(), "lan", at(family, OUTSIDE));
+    site.outside.serve(PORT, "beyond");
+    let seen = |site: &Site| ask(&site.pods[0], tcp(family, beyond, PORT)).1;
+    assert_eq!(seen(&site), at(family, NODE));
+    site.dataplane.apply_network(range(family, [10, 192, 0, 0], 10)).expect("a larger network");
+    assert_eq!(seen(&site), at(family, pod(0)));
+    let first = DataplaneConfig { families: vec![config(family, 0)], mtu_bytes: 1500 };
+    site.dataplane = site.near.run(|| Dataplane::open(first)).expect("a data path");
+    assert_eq!(seen(&site), at(family, pod(0)));
+    site.dataplane.apply_network(config(family, 0).cluster_pods).expect("the first again");
+    assert_eq!(seen(&site), at(family, NODE));
+}

@@ -295,3 +295,20 @@ fn a_folder_of_the_machine_is_bound_measured_and_left_with_its_files() {
         runtime.shutdown_background();
     });
 }
+
+#[test]
+fn a_fenced_volume_ends_its_pods_for_good_and_no_others() {
+    let (machine, disks) = node(json!({}));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        run(&machine, &agent, "a", claiming("x")).await;
+        run(&machine, &agent, "b", claiming("y")).await;
+        agent.fence(DRIVER, "x", "another node has taken it").expect("fenced");
+        machine.wait("the end of a", |known| known.phase("a") == "Failed").await;
+        machine.wait("that x is given back", |_| machine.storage.in_use() == ["y"]).await;
+        let reason = machine.known(|known| known.status("a")?.reason.clone());
+        assert_eq!(reason.as_deref(), Some("VolumeFenced"));
+        assert!(machine.known(|known| known.phase("b") == "Running"));
+    });
+    assert_eq!(disks.calls()[4..], ["unpublish x", "unstage x"]);
+}

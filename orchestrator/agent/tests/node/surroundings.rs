@@ -297,9 +297,14 @@ impl CertificateSource for Machine {
 }
 
 impl ImageStore for Machine {
+    fn stop_signal(&self, reference: &str) -> Option<String> {
+        self.known(|known| known.images.contains(reference)).then(|| image(reference))?.stop_signal
+    }
+
     fn get<'a>(
         &'a self,
         reference: &'a str,
+        _credentials: &'a [String],
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
         let found = self.known(|known| known.images.contains(reference)).then(|| image(reference));
         Box::pin(std::future::ready(Ok(found)))

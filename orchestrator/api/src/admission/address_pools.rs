@@ -51,7 +51,7 @@ fn check_pool(review: Review<'_>, pool: &Value) -> Option<Cause> {
     let config = review.pipeline.config();
     let mut others = pools(review, object::name(pool));
     others.extend(owned(config.service_cidr, "Services"));
-    others.extend(config.pods.and_then(|pods| owned(pods.cidr, "pods")));
+    others.extend(config.pods.and_then(|pods| owned(pods.network(review.state), "pods")));
     others.extend(all(review, &resources::SERVICE_CIDRS).iter().flat_map(of_range));
     overlap("spec.addresses", &of_pool(pool), &others).or_else(|| check_api(review, pool))
 }
@@ -75,20 +75,20 @@ fn check_api(review: Review<'_>, pool: &Value) -> Option<Cause> {
     Some(invalid("spec.apiAddress", &format!("\"{address}\": the {owner} has it")))
 }
 
-fn overlap(field: &str, own: &[Owned], others: &[Owned]) -> Option<Cause> {
+pub(super) fn overlap(field: &str, own: &[Owned], others: &[Owned]) -> Option<Cause> {
     own.iter().find_map(|(span, _)| {
         let (other, whose) = others.iter().find(|(other, _)| other.overlaps(*span))?;
         Some(invalid(field, &format!("\"{span}\": overlaps {other}, the addresses of {whose}")))
     })
 }
 
-fn invalid(field: &str, why: &str) -> Cause {
+pub(super) fn invalid(field: &str, why: &str) -> Cause {
     let message = format!("Invalid value: {why}");
     Cause { reason: CauseReason::Invalid, field: field.to_owned(), message }
 }
 
 /// What all pools have but that of this name.
-fn pools(review: Review<'_>, but: &str) -> Vec<Owned> {
+pub(super) fn pools(review: Review<'_>, but: &str) -> Vec<Owned> {
     let pools = all(review, &resources::ADDRESS_POOLS);
     pools.iter().filter(|pool| object::name(pool) != but).flat_map(of_pool).collect()
 }
@@ -103,11 +103,11 @@ fn of_range(range: &Value) -> Vec<Owned> {
     services.chain(service_cidr::pod_range(range).and_then(|it| owned(it, "pods"))).collect()
 }
 
-fn owned(range: Cidr, whose: &str) -> Option<Owned> {
+pub(super) fn owned(range: Cidr, whose: &str) -> Option<Owned> {
     Some((Span::network(&range.to_string())?, whose.to_owned()))
 }
 
-fn all(review: Review<'_>, resource: &GroupResource) -> Vec<Value> {
+pub(super) fn all(review: Review<'_>, resource: &GroupResource) -> Vec<Value> {
     let prefix = ObjectKey::prefix(resource, None);
     let records = review.state.range(&prefix);
     records.filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()

@@ -62,8 +62,8 @@ impl Validating for NodeLimits {
 impl NodeLimits {
     fn spend(&self, node: &str, makes_event: bool, now: Duration) -> Result<(), Duration> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        if !nodes.contains_key(node) {
-            // Who has all of its budget again need not be remembered.
+        if nodes.len().is_power_of_two() && !nodes.contains_key(node) {
+            // Who has all of its budget again need not be remembered; among thousands, that is not looked for at each write.
             nodes.retain(|_, budgets| !budgets.is_whole(now));
         }
         let budgets = nodes.entry(node.to_owned()).or_default();

@@ -8,6 +8,8 @@
 //! addresses do change hands, and with them the objects in whatever order. Whoever has one of its further addresses from
 //! another machine waits until that one has said that it is gone, or somebody has removed it.
 //!
+//! What a node says of its addresses counts for the pods' network once a voter has met it there (`machine::PROVEN_ADDRESSES`).
+//!
 //! The authorizer has let only nodes through that ask for what has their name; parts of voters are not looked at.
 
 mod storage;
@@ -18,8 +20,11 @@ use std::net::{IpAddr, SocketAddr};
 use futures::future::BoxFuture;
 use podium_store::View;
 use podium_types::kind::resources;
+use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, transition};
+use podium_types::kinds::podium::{join_token, machine};
 use podium_types::node_scope::is_bound_to;
 use podium_types::{ObjectKey, object};
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{Operation, Review, Validating};
@@ -60,6 +65,8 @@ impl Validating for NodeRestriction {
                 check_machine(node, review, object)
             } else if *resource == resources::ALLOTMENTS {
                 check_allotment(node, review.old, object)
+            } else if *resource == resources::REPLICATED_VOLUMES {
+                check_record(node, review.old, object)
             } else if *resource == resources::LEASES {
                 check_lease(node, object)
             } else if *resource == resources::SERVICE_ACCOUNTS {
@@ -181,6 +188,19 @@ fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), S
     fixed.into_iter().try_for_each(|field| unchanged(old, new, &["metadata", field], field))
 }
 
+/// Only the steps that the protocol of replicated volumes has for this node.
+fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
+    let Some(old) = old else { return Err("can not create replicated volumes".into()) };
+    for field in ["finalizers", "ownerReferences"] {
+        unchanged(old, new, &["metadata", field], field)?;
+    }
+    let read = |volume: &Value| {
+        ReplicatedVolume::deserialize(volume)
+            .map_err(|error| format!("can not write a record that cannot be read: {error}"))
+    };
+    transition::check_record(&read(old)?, node, &read(new)?.status).map_err(str::to_owned)
+}
+
 fn check_lease(node: &str, lease: &Value) -> Result<(), String> {
     if object::name(lease) == node {
         return Ok(());
@@ -196,10 +216,15 @@ fn check_machine(node: &str, review: Review<'_>, new: &Value) -> Result<(), Stri
         (["spec", "voting"], "whether it may vote"),
         (["spec", "os"], "which version it is to run"),
         (["spec", "newcomer"], "how it came"),
+        // With one it could not be removed.
+        (["metadata", "finalizers"], "finalizers"),
         (["metadata", "ownerReferences"], "ownerReferences"),
     ] {
         unchanged(old, new, &path, what)?;
     }
+    unchanged(old, new, &["metadata", "labels", join_token::LABEL], "which token it came by")?;
+    let proven = ["metadata", "annotations", machine::PROVEN_ADDRESSES];
+    unchanged(old, new, &proven, "which of its addresses are proven")?;
     let votes = |machine| object::at(machine, &["status", "voter"]).as_bool() == Some(true);
     if votes(new) && !votes(old) {
         return Err("is not allowed to call itself a voter".into());

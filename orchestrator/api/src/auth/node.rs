@@ -19,8 +19,10 @@ use std::fmt::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_store::View;
+use podium_types::canonical::pick;
 use podium_types::kind::resources;
-use podium_types::node_scope::{CLUSTER_WIDE, is_bound_to};
+use podium_types::kinds::podium::replicated_volume::has_copy_on;
+use podium_types::node_scope::CLUSTER_WIDE;
 use podium_types::selector::FieldSelector;
 use podium_types::{ObjectKey, References, Resource, Voting, namespace, object};
 use serde_json::{Value, json};
@@ -119,6 +121,12 @@ pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Res
             _ => Err(String::new()),
         };
     }
+    if *resource == resources::REPLICATED_VOLUMES {
+        return match (asked.subresource, verb) {
+            ("", "get") | ("status", "update" | "patch") => read_copied(node, asked, state),
+            _ => Err(String::new()),
+        };
+    }
     if *resource == resources::POD_CERTIFICATE_REQUESTS {
         return match (asked.subresource, verb) {
             // Whether it is for a pod of the node is in the request.
@@ -167,11 +175,25 @@ fn read_bound(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> 
     is_own(node, &key, state)
 }
 
+/// A ReplicatedVolume of which the node has a copy; that there is none of the name, the node may know.
+fn read_copied(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", asked.name);
+    let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
+    let volume: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    if has_copy_on(&volume, node) { Ok(()) } else { Err(unrelated(node)) }
+}
+
 /// An object whose `spec.nodeName` is the node; that there is none of the name, the node may know.
 fn is_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), String> {
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
-    let object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-    if is_bound_to(&object, node) { Ok(()) } else { Err(unrelated(node)) }
+    if is_on(node, &record.value) { Ok(()) } else { Err(unrelated(node)) }
+}
+
+/// Whether a stored object's `spec.nodeName` is the node. Nothing else of it is parsed: this is asked at each status of each pod.
+fn is_on(node: &str, stored: &[u8]) -> bool {
+    let [spec] = pick(str::from_utf8(stored).unwrap_or_default(), ["spec"]);
+    let [name] = pick(spec.unwrap_or_default(), ["nodeName"]);
+    name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|it| it == node)
 }
 
 /// One about the node or a pod of it. That a pod is gone hides nothing: what it did on the node was the node's to tell.
@@ -201,10 +223,9 @@ fn select_bound(node: &str, asked: Asked<'_>) -> Result<(), String> {
 /// Whether a pod on the node names the ConfigMap or Secret.
 fn refers(node: &str, asked: Asked<'_>, state: &View) -> bool {
     let prefix = ObjectKey::prefix(&resources::PODS, Some(asked.namespace));
-    state.range(&prefix).any(|record| {
+    state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
         let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { return false };
-        is_bound_to(&pod, node)
-            && References::of(&pod["spec"]).include(asked.resource.stored_as(), asked.name)
+        References::of(&pod["spec"]).include(asked.resource.stored_as(), asked.name)
     })
 }
 
@@ -228,6 +249,11 @@ mod tests {
         };
         let mut operations =
             vec![put(&resources::PODS, "p", &pod), put(&resources::PODS, "q", &other)];
+        for (name, nodes) in [("own", ["n2", "n1"]), ("other", ["n2", "n3"])] {
+            let volume = json!({"spec": {"copies": nodes.map(|it| json!({"nodeName": it}))}});
+            let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", name).storage_key().into();
+            operations.push(Operation::Put { key, value: volume.to_string().into_bytes().into() });
+        }
         operations.push(put(&resources::ALLOTMENTS, "own", &pod));
         operations.push(put(&resources::ALLOTMENTS, "other", &other));
         for (kind, name) in [
@@ -337,6 +363,16 @@ mod tests {
         assert!(!ask("get", "Allotment", "other") && !ask("patch", "Allotment", "other/status"));
         for (verb, path) in [("patch", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
             assert!(!ask(verb, "Allotment", path), "{verb} {path}");
+        }
+    }
+
+    #[test]
+    fn a_node_keeps_the_record_of_the_volumes_that_it_has_a_copy_of() {
+        let ask = |verb, path| ask(verb, "ReplicatedVolume", path);
+        assert!(ask("get", "own") && ask("update", "own/status"));
+        assert!(!ask("get", "other") && !ask("update", "other/status"));
+        for (verb, path) in [("update", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
+            assert!(!ask(verb, path), "{verb} {path}");
         }
     }
 

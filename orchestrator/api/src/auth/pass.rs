@@ -14,7 +14,7 @@ use crate::tokens::{KeyError, Keys};
 
 /// The life of a pass that nobody says.
 pub(crate) const DEFAULT_SECONDS: u32 = 3600;
-/// A night on call. Only a person's can be taken back.
+/// A night on call.
 pub(crate) const SECONDS_MAX: u32 = 12 * 3600;
 
 /// In its header, so that it is taken for no other token, and no other for it (RFC 8725, 3.11).

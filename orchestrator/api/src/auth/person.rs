@@ -8,7 +8,8 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-use super::User;
+use super::administrators::{self, Administrators};
+use super::{MASTERS, User, pass};
 
 /// All of them; their certificates have this as organization.
 pub const PEOPLE: &str = "podium:people";
@@ -16,6 +17,9 @@ pub const PEOPLE: &str = "podium:people";
 /// Whether somebody is a user still; always, if no record says otherwise.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
+    if has_administrators_pass(user) {
+        return user.uid == Administrators::of(state).era();
+    }
     if !user.is_in(PEOPLE) {
         return true;
     }
@@ -23,6 +27,26 @@ pub fn is_on_record(user: &User, state: &View) -> bool {
     let person: Value = serde_json::from_slice(&record.value).unwrap_or_default();
     let uid = user.uid.as_deref().filter(|uid| !uid.is_empty());
     uid == Some(object::uid(&person)) && object::deletion_timestamp(&person).is_none()
+}
+
+/// Where the record is by which somebody ends, if there is one.
+pub(crate) fn record_of(user: &User) -> Option<String> {
+    if has_administrators_pass(user) {
+        return Some(administrators::KEY.to_owned());
+    }
+    user.is_in(PEOPLE).then(|| storage_key(&user.name))
+}
+
+/// Whom a pass names that is given now. An administrator's names no key, so it ends when any is revoked.
+pub(crate) fn for_pass(user: &User, state: &View) -> User {
+    match user.is_in(MASTERS) {
+        true => User { uid: Administrators::of(state).era(), ..user.clone() },
+        false => user.clone(),
+    }
+}
+
+fn has_administrators_pass(user: &User) -> bool {
+    user.is_in(MASTERS) && pass::end(user).is_some()
 }
 
 /// Where the record of a person is.

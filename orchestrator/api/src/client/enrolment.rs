@@ -12,6 +12,7 @@ use podium_types::{ObjectKey, Step, Voting, object};
 use serde_json::{Value, json};
 
 use super::{Refusal, SharedClient};
+use crate::status::Status;
 
 /// What a machine enrols with.
 #[derive(Clone, Debug)]
@@ -74,13 +75,13 @@ impl Enrolment {
         range(&read(&self.object(resources::NODES))?)
     }
 
-    /// Asks once for the machine's pod addresses.
+    /// Asks once for the machine's name and pod addresses. No token is asked for: this is for who is of the store already.
     ///
     /// # Errors
     /// It is not enrolled, or not yet.
     pub async fn attempt(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
         let key = self.object(resources::MACHINES);
-        let mut machine = match client.get(&key).await? {
+        let machine = match client.get(&key).await? {
             Some(machine) => machine,
             None => {
                 let mut object = json!({
@@ -93,18 +94,36 @@ impl Enrolment {
                 self.create(client, &key, object).await?
             }
         };
-        match identity(&machine) {
-            Some(known) if known == self.identity() => {
-                if machine.pointer("/spec/voting") == Some(&json!(Voting::Expelled)) {
-                    return Err(EnrolmentError::Expelled { name: self.name.clone() });
-                }
-            }
-            Some(_) => return Err(EnrolmentError::Taken { name: self.name.clone() }),
-            None => {
-                self.take(&mut machine);
-                client.call(update(&key, machine)).await?;
-                machine = client.get(&key).await?.unwrap_or_default();
-            }
+        if identity(&machine).is_some() {
+            return self.place(client, machine).await;
+        }
+        let mut taken = machine;
+        self.take(&mut taken);
+        client.call(update(&key, taken)).await?;
+        self.complete(client).await
+    }
+
+    /// Asks once for the pod addresses of a machine that was admitted, and so has its Machine.
+    ///
+    /// # Errors
+    /// It is not enrolled, or not yet.
+    pub async fn complete(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
+        let key = self.object(resources::MACHINES);
+        let gone = || Refusal::from(Status::not_found(&key.resource, &key.name));
+        let machine = client.get(&key).await?.ok_or_else(gone)?;
+        self.place(client, machine).await
+    }
+
+    async fn place(
+        &self,
+        client: &SharedClient,
+        mut machine: Value,
+    ) -> Result<String, EnrolmentError> {
+        if identity(&machine) != Some(self.identity().as_str()) {
+            return Err(EnrolmentError::Taken { name: self.name.clone() });
+        }
+        if machine.pointer("/spec/voting") == Some(&json!(Voting::Expelled)) {
+            return Err(EnrolmentError::Expelled { name: self.name.clone() });
         }
         let key = self.object(resources::NODES);
         let node = match client.get(&key).await? {

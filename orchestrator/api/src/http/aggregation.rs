@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use podium_store::{Record, Revision, View, WatchError};
+use podium_store::{Record, Revision, View};
 use podium_types::ObjectKey;
 use podium_types::kinds::apiregistration::api_service::{self, REPLACEABLE};
 use tokio_rustls::rustls::sign::CertifiedKey;
@@ -43,17 +43,19 @@ use registration::Registration;
 
 /// The name in the certificate of the front proxy.
 pub const FRONT_PROXY: &str = "front-proxy-client";
+/// Where its authority is in the store.
+pub const FRONT_PROXY_AUTHORITY: &str = "/podium/front-proxy";
 
-/// After a write or a watch that has failed: the store mends no faster.
+/// After a write that has failed: the store mends no faster.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// By what other servers know that a request comes from this one, and so believe whom it names.
 pub trait FrontProxy: Send + Sync {
     /// Who vouches for that, in PEM. It vouches for nobody else: whoever it does can be anybody to those servers.
-    fn authority_pem(&self) -> &str;
+    fn authority_pem(&self) -> String;
 
     /// Who vouches for clients of the cluster, in PEM.
-    fn clients_pem(&self) -> &str;
+    fn clients_pem(&self) -> String;
 
     /// A certificate for [`FRONT_PROXY`] that is valid now.
     ///
@@ -125,16 +127,8 @@ impl Aggregator {
         self.catalogues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Done when something under a prefix has changed after a revision, or may have. Who waits here holds no view: it would keep all
-    /// that is deleted meanwhile.
     async fn changed(&self, prefix: &str, since: Revision) {
-        let event = match self.pipeline.store().watch(prefix, since) {
-            Ok(mut watch) => watch.next().await,
-            Err(_) => Err(WatchError::Closed),
-        };
-        if matches!(event, Err(WatchError::Closed)) {
-            tokio::time::sleep(AGAIN).await;
-        }
+        crate::changes::of(&**self.pipeline.store(), &[prefix], since).await;
     }
 }
 

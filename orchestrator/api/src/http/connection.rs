@@ -8,3 +8,4 @@ pub(super) mod guest;
 pub(super) mod limits;
 pub(super) mod listen;
 mod socket;
+pub(super) mod warrant;

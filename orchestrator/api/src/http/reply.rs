@@ -75,6 +75,11 @@ pub(super) fn text_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send +
     new(200, TEXT, streamed(pieces))
 }
 
+/// The same of bytes.
+pub(super) fn byte_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
+    new(200, HeaderValue::from_static("application/octet-stream"), streamed(pieces))
+}
+
 fn streamed(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
     StreamBody::new(futures::TryStreamExt::map_ok(pieces, Frame::data)).boxed_unsync()
 }

@@ -11,6 +11,7 @@ use super::write::Write;
 use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode};
 use crate::auth::User;
 use crate::bugs::Bug;
+use crate::seams;
 use crate::status::Status;
 
 impl Pipeline {
@@ -59,7 +60,7 @@ impl Pipeline {
                 Ok(view) => view,
                 Err(status) => return vec![Err(status); bindings.len()],
             };
-            let (answers, write) = self.bind_first(bindings, &view);
+            let (answers, write) = self.bind_first(bindings, &view).await;
             if write.operations.is_empty() {
                 return answers;
             }
@@ -77,12 +78,17 @@ impl Pipeline {
 
     /// What binds the first of these pods, as they are in `view`, until the transaction is full. For each that was looked at: why
     /// not, or nothing yet.
-    fn bind_first(&self, bindings: &[Binding], view: &View) -> (Vec<Result<u64, Status>>, Write) {
+    async fn bind_first(
+        &self,
+        bindings: &[Binding],
+        view: &View,
+    ) -> (Vec<Result<u64, Status>>, Write) {
         let (mut answers, mut write) = (Vec::new(), Write::default());
         for binding in bindings {
             if write.is_full() {
                 break;
             }
+            seams::take_turns(answers.len()).await;
             let bound = self.put_on_node(binding, &Value::Null, view, &mut write);
             answers.push(bound.map(|()| 0));
         }

@@ -222,8 +222,8 @@ impl Pipeline {
 }
 
 /// Services and pods cannot have the same addresses.
-pub(super) fn check_range(object: &Value, config: &Config) -> Option<Cause> {
-    let pods = config.pods?.cidr;
+pub(super) fn check_range(object: &Value, config: &Config, view: &View) -> Option<Cause> {
+    let pods = config.pods?.network(view);
     let range = service_cidr::ranges(object).find(|it| it.overlaps(pods))?;
     let why = format!("overlaps the pods' addresses {pods}");
     Some(invalid("spec.cidrs", &json!([range.to_string()]), &why))

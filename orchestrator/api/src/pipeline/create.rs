@@ -189,6 +189,7 @@ impl Pipeline {
             if write.is_full() {
                 break;
             }
+            seams::take_turns(answers.len()).await;
             answers.push(match self.admit_one(user, target, object, view).await {
                 Ok(admitted) => {
                     self.enter_new(user, target, admitted, view, write).await.map(|_| 0)
@@ -259,7 +260,7 @@ impl Pipeline {
     }
 
     /// Adds a new object to a transaction: completed, admitted, valid, and within the quotas.
-    async fn draft_new(
+    pub(super) async fn draft_new(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -450,13 +451,20 @@ pub(super) fn other_name(object: &str, path: &str) -> Status {
 }
 
 /// Puts the object into the namespace of the path, and refuses one that says another.
-pub(super) fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
-    let given = object::namespace(object);
+fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+    check_namespace(target, object)?;
     if !target.resource.namespaced() {
         object::set_metadata(object, "namespace", None);
-    } else if given.is_empty() {
+    } else if object::namespace(object).is_empty() {
         object::set_metadata(object, "namespace", Some(target.namespace.into()));
-    } else if given != target.namespace {
+    }
+    Ok(())
+}
+
+/// Refuses an object that says another namespace than the path.
+pub(super) fn check_namespace(target: &Target<'_>, object: &Value) -> Result<(), Status> {
+    let given = object::namespace(object);
+    if target.resource.namespaced() && !given.is_empty() && given != target.namespace {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));

@@ -75,6 +75,17 @@ impl Served {
         }
     }
 
+    /// The same as bytes, for nodes.
+    #[must_use]
+    pub fn brief_json(&self) -> Bytes {
+        if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())
+            && let Some(bytes) = splice::in_brief(&record.value, revision.0)
+        {
+            return bytes.into();
+        }
+        self.value().to_string().into()
+    }
+
     /// The object as clients see it; copied, not read, where the stored form is the served one.
     #[must_use]
     pub fn json(&self) -> Bytes {

@@ -10,14 +10,7 @@ use crate::patch::brief;
 /// The bytes with `"resourceVersion"` (if one is given) as the first field of the top-level `metadata`, and managers in full; `None`
 /// if there is no such object.
 pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
-    let metadata = behind(bytes, 1, b"\"metadata\":{")?;
-    let version =
-        revision.map(|revision| format!("\"resourceVersion\":\"{revision}\"")).unwrap_or_default();
-    let comma = if version.is_empty() || bytes.get(metadata) == Some(&b'}') { "" } else { "," };
-    let mut out = Vec::with_capacity(bytes.len() + 512);
-    out.extend_from_slice(&bytes[..metadata]);
-    out.extend_from_slice(version.as_bytes());
-    out.extend_from_slice(comma.as_bytes());
+    let (mut out, metadata) = up_to_version(bytes, revision)?;
     let mut rest = metadata;
     if let Some(list) = behind(bytes, metadata, b"\"managedFields\":")
         && bytes[list..].starts_with(brief::BEGINNING)
@@ -35,6 +28,26 @@ pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -
     }
     out.extend_from_slice(&bytes[rest..]);
     Some(out)
+}
+
+/// The same with managers as they are stored.
+pub(super) fn in_brief(bytes: &[u8], revision: u64) -> Option<Vec<u8>> {
+    let (mut out, rest) = up_to_version(bytes, Some(revision))?;
+    out.extend_from_slice(&bytes[rest..]);
+    Some(out)
+}
+
+/// How both begin, and where in the bytes they go on.
+fn up_to_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)> {
+    let metadata = behind(bytes, 1, b"\"metadata\":{")?;
+    let version =
+        revision.map(|revision| format!("\"resourceVersion\":\"{revision}\"")).unwrap_or_default();
+    let comma = if version.is_empty() || bytes.get(metadata) == Some(&b'}') { "" } else { "," };
+    let mut out = Vec::with_capacity(bytes.len() + 512);
+    out.extend_from_slice(&bytes[..metadata]);
+    out.extend_from_slice(version.as_bytes());
+    out.extend_from_slice(comma.as_bytes());
+    Some((out, metadata))
 }
 
 /// The top-level `metadata` in the bytes of an object.

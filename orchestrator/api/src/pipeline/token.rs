@@ -20,12 +20,10 @@ use crate::auth::token::{self, TokenError, account_name};
 use crate::seams;
 use crate::sign_in::{Providers, SignInError};
 use crate::status::Status;
-use crate::tokens::{Bound, Claims, Keys, Named, POD_SECONDS};
+use crate::tokens::{Bound, Claims, Keys, Named, POD_SECONDS, SECONDS_MAX};
 
 /// The life of a token that nobody says, in seconds.
 const DEFAULT_SECONDS: i64 = 3600;
-/// The longest life of a token, in seconds. There is an end to it, so that the keys can be replaced one day.
-const SECONDS_MAX: i64 = 365 * 24 * 3600;
 
 impl Pipeline {
     /// Answers a TokenRequest.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures::future::{Either, select};
 use jiff::Timestamp;
 use podium_store::View;
+use podium_types::cidr::Cidr;
 use podium_types::selector::{FieldSelector, LabelSelector};
 use podium_why::{Look, State, Trouble, Unanswered};
 
@@ -26,6 +27,7 @@ struct Sight {
     sees_all: bool,
     now: Timestamp,
     store_is_full: bool,
+    pod_network: Option<Cidr>,
 }
 
 impl State for Sight {
@@ -109,7 +111,9 @@ impl Pipeline {
             Err(silence) => (self.store.local(), Some(silence)),
         };
         let (now, store_is_full) = (self.now().wall, !self.has_room());
-        Ok(Sight { view, silence, sees_all: decision == Decision::Allow, now, store_is_full })
+        let (sees_all, pods) = (decision == Decision::Allow, self.config.pods);
+        let pod_network = pods.map(|pods| pods.network(&view));
+        Ok(Sight { view, silence, sees_all, now, store_is_full, pod_network })
     }
 }
 
@@ -121,6 +125,7 @@ impl Sight {
             sees_all: self.sees_all,
             leaderless: self.silence.as_ref().map(|it| (it.since, &*it.why)),
             store_is_full: self.store_is_full,
+            pod_network: self.pod_network,
         }
     }
 }

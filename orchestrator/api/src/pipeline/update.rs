@@ -1,6 +1,7 @@
 //! update and patch: both make a new object of the present one, and differ only in how.
 
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kinds::resources;
@@ -8,7 +9,7 @@ use podium_types::resource::{Action, Verb};
 use podium_types::{Kind, object, schema, strategy, validation};
 use serde_json::Value;
 
-use super::create::{other_name, settle_namespace};
+use super::create::{check_namespace, other_name};
 use super::managed::Owners;
 use super::read::check_verb;
 use super::room::{self, Growth};
@@ -50,10 +51,16 @@ impl Pipeline {
     ) -> Result<Written, Status> {
         self.authorize_target(user, "update", target).await?;
         check_verb(target, Verb::Update)?;
-        let decoded = decode::decode(target.kind(), input, options.field_validation)?;
-        let wanted = |_: &Value, _: &Value| {
-            let (object, warnings) = (decoded.object.clone(), decoded.warnings.clone());
-            Ok(Wanted { object, warnings, managers: None })
+        let read = || decode::decode(target.kind(), input.clone(), options.field_validation);
+        // Few writes take a second attempt. They read the body again, so that the others need no copy of the object.
+        let first = Mutex::new(Some(read()?));
+        let wanted = |_: &Value, _: &Value| -> Result<Wanted, Status> {
+            let unused = first.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let decoded = match unused {
+                Some(decoded) => decoded,
+                None => read()?,
+            };
+            Ok(Wanted { object: decoded.object, warnings: decoded.warnings, managers: None })
         };
         self.change(user, target, options, &wanted).await
     }
@@ -161,8 +168,7 @@ impl Pipeline {
         if name != target.name && !(name.is_empty() && is_scale(target)) {
             return Err(other_name(name, target.name));
         }
-        let mut place = object.clone();
-        settle_namespace(target, &mut place)?;
+        check_namespace(target, object)?;
         let (uid, present_uid) = (object::uid(object), object::uid(present));
         if !uid.is_empty() && uid != present_uid {
             return Err(Status::other_uid(names, target.name, uid, present_uid));
@@ -289,11 +295,11 @@ fn part_of(target: &Target<'_>) -> Option<&'static str> {
 }
 
 /// What the client sees of a stored object.
-fn present(target: &Target<'_>, stored: &Value) -> Value {
+fn present<'a>(target: &Target<'_>, stored: &'a Value) -> Cow<'a, Value> {
     match target.resource.conversion() {
-        _ if is_scale(target) => scale::of(&target.resource.definition, stored),
-        Some(conversion) => (conversion.from_storage)(stored),
-        None => stored.clone(),
+        _ if is_scale(target) => Cow::Owned(scale::of(&target.resource.definition, stored)),
+        Some(conversion) => Cow::Owned((conversion.from_storage)(stored)),
+        None => Cow::Borrowed(stored),
     }
 }
 

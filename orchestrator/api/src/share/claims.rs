@@ -1,20 +1,29 @@
 //! What comes to a node with the claims of its pods ([`podium_types::node_scope::claims`]), kept true as they are bound.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
 
-use podium_store::{View, WatchEvent};
+use podium_store::View;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::node_scope::claims;
 use serde_json::Value;
 
-/// Storage keys.
-type Keys = BTreeSet<Arc<str>>;
+use super::Keys;
+
+static VOLUMES: LazyLock<String> =
+    LazyLock::new(|| ObjectKey::prefix(&resources::PERSISTENT_VOLUMES, None));
 
 /// Finds the objects of a view.
 pub(crate) fn lookup(view: &View) -> impl Fn(&ObjectKey) -> Option<Value> {
     |key| serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()
+}
+
+/// If the key is a volume's, that of the claim which it is for.
+pub(super) fn holder(key: &str, view: &View) -> Option<Arc<str>> {
+    let volume = key.starts_with(&*VOLUMES).then(|| view.get(key))??;
+    let claim = claims::holder(&serde_json::from_slice(&volume.value).ok()?)?;
+    Some(claim.storage_key().into())
 }
 
 /// By the storage key of each claim of the node's pods, what it brings.
@@ -25,10 +34,6 @@ impl Brought {
     /// Everything that some claim brings.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.0.values().flatten()
-    }
-
-    pub(super) fn contains(&self, key: &str) -> bool {
-        self.0.values().any(|keys| keys.contains(key))
     }
 
     /// Goes on with the claims among all that the node's pods name.
@@ -46,30 +51,17 @@ impl Brought {
         }
     }
 
-    /// The claims for which an event may change what they bring.
-    pub(super) fn touched_by(&self, event: &WatchEvent) -> Keys {
-        if self.0.is_empty() {
-            return Keys::new();
+    /// Looks anew at the claims that are stale, or bring something that is. Says whether one brings other things now.
+    pub(super) fn renew(&mut self, stale: &Keys, node: &str, view: &View) -> bool {
+        let mut differs = false;
+        for (claim, keys) in &mut self.0 {
+            if stale.contains(claim) || !keys.is_disjoint(stale) {
+                let now = brought(claim, node, view);
+                differs |= now != *keys;
+                *keys = now;
+            }
         }
-        let is_volume =
-            event.key.starts_with(&ObjectKey::prefix(&resources::PERSISTENT_VOLUMES, None));
-        let volume = event.record.as_ref().filter(|_| is_volume);
-        let holder = volume.and_then(|it| claims::holder(&serde_json::from_slice(&it.value).ok()?));
-        let holder = holder.map(|key| key.storage_key());
-        let touched = self.0.iter().filter(|(claim, keys)| {
-            **claim == event.key
-                || holder.as_deref() == Some(&***claim)
-                || (is_volume && keys.contains(&event.key))
-        });
-        touched.map(|(claim, _)| Arc::clone(claim)).collect()
-    }
-
-    /// Looks anew at what these claims bring.
-    pub(super) fn renew(&mut self, claims: Keys, node: &str, view: &View) {
-        for claim in claims {
-            let keys = brought(&claim, node, view);
-            self.0.insert(claim, keys);
-        }
+        differs
     }
 }
 

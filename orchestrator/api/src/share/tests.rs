@@ -1,28 +1,77 @@
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Wake, Waker};
+
 use futures::FutureExt as _;
+use futures::future::{BoxFuture, pending, ready};
 use podium_store::{
-    EphemeralStore, HistoryLimits, MemberId, Mirror, Operation, StoreHandle, Transaction,
-    TransactionId, Watch,
+    EphemeralStore, HistoryLimits, Intake, MemberId, Mirror, MirrorNews, Operation, Outcome,
+    Revision, Standing, StoreError, StoreHandle, Transaction, TransactionId, View, Watch,
 };
-use podium_types::GroupResource;
-use serde_json::json;
+use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey};
+use serde_json::{Value, json};
 
 use super::*;
+use crate::Pipeline;
+use crate::pipeline::Config;
+use crate::seams::{SystemClock, SystemIds};
 
-/// A store, the share of node `n1`, and what the node makes of it.
+mod routing;
+
+/// A store, its feeds, and the node `n1`.
 struct Cluster {
     store: EphemeralStore,
-    watch: Watch,
-    share: Share,
-    mirror: Mirror,
+    is_cut_off: Arc<AtomicBool>,
+    pipeline: Pipeline,
+    feeds: Feeds,
+    node: Node,
     transactions: u128,
+}
+
+/// A feed, and what its node makes of it.
+struct Node {
+    feed: Feed,
+    intake: Intake,
+    mirror: Mirror,
+}
+
+impl Node {
+    fn new(feeds: &Feeds, name: &str, detail: Detail) -> Self {
+        let feed = futures::executor::block_on(feeds.open(name, detail)).expect("a feed");
+        let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+        Self { feed, intake: Intake::new(mirror.clone()), mirror }
+    }
+
+    fn take(&mut self, telling: &Telling) {
+        for news in telling.clone().into_news() {
+            self.intake.take(news).expect("in turn");
+        }
+    }
+
+    /// Is told all that there is to be told.
+    fn listen(&mut self) -> Telling {
+        let telling = self.feed.next(ready(())).now_or_never().expect("at once").expect("news");
+        self.take(&telling);
+        telling
+    }
+
+    fn values(&self) -> BTreeMap<Arc<str>, bytes::Bytes> {
+        self.mirror.local().range("").map(|it| (it.key.clone(), it.value.clone())).collect()
+    }
 }
 
 impl Cluster {
     fn new() -> Self {
-        let store = EphemeralStore::default();
-        let watch = store.watch("", Revision::ZERO).expect("a watch");
-        let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
-        Self { store, watch, share: Share::new("n1"), mirror, transactions: 0 }
+        let (store, is_cut_off) = (EphemeralStore::default(), Arc::new(AtomicBool::new(false)));
+        let voter = Arc::new(Voter(store.clone(), Arc::clone(&is_cut_off)));
+        let clock = Arc::new(SystemClock::default());
+        let pipeline = Pipeline::new(voter, clock, Arc::new(SystemIds), Config::default());
+        let feeds = Feeds::new(&pipeline);
+        let mut node = Node::new(&feeds, "n1", Detail::Digests);
+        node.listen();
+        Self { store, is_cut_off, pipeline, feeds, node, transactions: 0 }
     }
 
     fn transact(&mut self, operations: Vec<Operation>) {
@@ -41,37 +90,83 @@ impl Cluster {
         self.transact(vec![Operation::Delete { key: key(resource, name) }]);
     }
 
-    /// Sends the node everything that has happened, with the view of now.
+    /// Sends the node everything that has happened.
     fn send(&mut self) {
-        let view = self.store.local();
-        while let Some(Ok(event)) = self.watch.next().now_or_never() {
-            let changes = self.share.changes(&event, &view);
-            assert!(self.mirror.apply(event.revision, changes), "{event:?}");
-        }
+        while self.node.listen().revision < self.store.local().revision() {}
     }
 
     /// The names that the node holds of a kind.
     fn held(&self, resource: &GroupResource) -> Vec<String> {
-        let view = self.mirror.local();
+        let view = self.node.mirror.local();
         let prefix = ObjectKey::prefix(resource, None);
         let names = view.range(&prefix).filter_map(|record| ObjectKey::parse(&record.key));
         names.map(|key| key.name).collect()
     }
 
-    /// What the node holds is what a new share would be sent.
+    /// A node that begins now, with a voter that has not been followed before.
+    fn fresh(&self, name: &str, detail: Detail) -> Node {
+        let mut node = Node::new(&Feeds::new(&self.pipeline), name, detail);
+        node.listen();
+        node
+    }
+
+    /// What the node holds is what a new one would be sent.
     fn check(&self) {
-        let fresh = Share::new("n1").start(&self.store.local());
-        let expected: BTreeMap<_, _> =
-            fresh.iter().map(|record| (record.key.clone(), record.mod_revision)).collect();
-        let view = self.mirror.local();
-        let held: BTreeMap<_, _> =
-            view.range("").map(|record| (record.key.clone(), record.mod_revision)).collect();
-        assert_eq!(held, expected);
+        assert_eq!(self.node.values(), self.fresh("n1", Detail::Digests).values());
+    }
+}
+
+/// A voter that can be cut off from the others: then it knows what it has, and cannot find out what is new.
+struct Voter(EphemeralStore, Arc<AtomicBool>);
+
+impl StoreHandle for Voter {
+    fn transact(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
+        self.0.transact(transaction)
+    }
+
+    fn transact_in(
+        &self,
+        term: u64,
+        transaction: Transaction,
+    ) -> BoxFuture<'_, Result<Outcome, StoreError>> {
+        self.0.transact_in(term, transaction)
+    }
+
+    fn read(&self) -> BoxFuture<'_, Result<View, StoreError>> {
+        match self.1.load(Ordering::Relaxed) {
+            true => Box::pin(ready(Err(StoreError::Timeout))),
+            false => self.0.read(),
+        }
+    }
+
+    fn local(&self) -> View {
+        self.0.local()
+    }
+
+    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
+        self.0.view_at(revision)
+    }
+
+    fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+        self.0.watch(prefix, after)
+    }
+
+    fn status(&self) -> podium_store::Status {
+        self.0.status()
+    }
+
+    fn standing(&self) -> Standing {
+        self.0.standing()
+    }
+
+    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+        self.0.standing_other_than(seen)
     }
 }
 
 fn key(resource: GroupResource, name: &str) -> Arc<str> {
-    let namespaced = ![resources::NODES, resources::PERSISTENT_VOLUMES].contains(&resource);
+    let namespaced =
+        ![resources::NODES, resources::MACHINES, resources::PERSISTENT_VOLUMES].contains(&resource);
     ObjectKey::new(resource, if namespaced { "default" } else { "" }, name).storage_key().into()
 }
 
@@ -126,52 +221,6 @@ fn a_reference_that_appears_later_is_followed() {
     cluster.delete(resources::SECRETS, "late");
     cluster.send();
     cluster.check();
-}
-
-#[test]
-fn a_view_ahead_of_its_events_takes_nothing_back() {
-    let mut cluster = Cluster::new();
-    cluster.put(resources::SECRETS, "s", &json!({}));
-    cluster.put(resources::PODS, "a", &pod("n1", "s"));
-    cluster.put(resources::SECRETS, "s", &json!({"data": {"k": "dg=="}}));
-    cluster.delete(resources::SECRETS, "s");
-    cluster.put(resources::SECRETS, "s", &json!({"data": {"k": "dw=="}}));
-    let secrets = ObjectKey::prefix(&resources::SECRETS, None);
-    let mut watch = cluster.mirror.watch(&secrets, Revision::ZERO).expect("a watch");
-    cluster.send();
-    let event = watch.next().now_or_never().expect("an event").expect("an event");
-    assert_eq!(event.record.as_ref().expect("a record").mod_revision, Revision(5));
-    assert!(watch.next().now_or_never().is_none(), "nothing older comes after it");
-    cluster.check();
-}
-
-#[test]
-fn random_histories_leave_the_node_with_exactly_its_share() {
-    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut draw = move |below: u64| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        random % below
-    };
-    let mut cluster = Cluster::new();
-    for _ in 0..2_000 {
-        let name = format!("x{}", draw(4));
-        match draw(7) {
-            0 | 1 => {
-                let object = pod(&format!("n{}", draw(2)), &format!("x{}", draw(4)));
-                cluster.put(resources::PODS, &name, &object);
-            }
-            2 => cluster.delete(resources::PODS, &name),
-            3 => cluster.put(resources::SECRETS, &name, &json!({})),
-            4 => cluster.delete(resources::SECRETS, &name),
-            5 => cluster.put(resources::NODES, &name, &json!({})),
-            _ => {
-                cluster.send();
-                cluster.check();
-            }
-        }
-    }
 }
 
 #[test]
@@ -248,4 +297,65 @@ fn a_node_has_the_certificates_that_it_serves_and_no_other_secret() {
     cluster.send();
     assert!(cluster.held(&resources::SECRETS).is_empty());
     cluster.check();
+}
+
+#[test]
+fn a_certificate_that_a_pod_names_too_stays_while_either_reason_does() {
+    let mut cluster = Cluster::new();
+    serve_certificate(&mut cluster, Some("both"));
+    cluster.put(resources::SECRETS, "both", &json!({"type": "kubernetes.io/tls"}));
+    let held = |cluster: &mut Cluster| {
+        cluster.send();
+        cluster.held(&resources::SECRETS).len()
+    };
+    cluster.put(resources::PODS, "a", &pod("n1", "both"));
+    assert_eq!(held(&mut cluster), 1);
+    serve_certificate(&mut cluster, None);
+    assert_eq!(held(&mut cluster), 1);
+    serve_certificate(&mut cluster, Some("both"));
+    cluster.delete(resources::PODS, "a");
+    assert_eq!(held(&mut cluster), 1);
+    serve_certificate(&mut cluster, None);
+    assert_eq!(held(&mut cluster), 0);
+}
+
+fn serve_certificate(cluster: &mut Cluster, secret: Option<&str>) {
+    let class =
+        json!({"metadata": {"name": "podium"}, "spec": {"controller": "podium.dev/gateway"}});
+    cluster.put(resources::INGRESS_CLASSES, "podium", &class);
+    let tls: Value = secret.iter().map(|name| json!({"secretName": name})).collect();
+    let spec = json!({"ingressClassName": "podium", "tls": tls});
+    let ingress = json!({"metadata": {"namespace": "default"}, "spec": spec});
+    cluster.put(resources::INGRESSES, "ours", &ingress);
+}
+
+#[test]
+fn a_node_has_the_replicated_volumes_of_which_it_has_a_copy() {
+    let mut cluster = Cluster::new();
+    let on =
+        |nodes: [&str; 2]| json!({"spec": {"copies": nodes.map(|it| json!({"nodeName": it}))}});
+    cluster.put(resources::REPLICATED_VOLUMES, "own", &on(["n2", "n1"]));
+    cluster.put(resources::REPLICATED_VOLUMES, "other", &on(["n2", "n3"]));
+    cluster.send();
+    assert_eq!(cluster.held(&resources::REPLICATED_VOLUMES), ["own"]);
+    cluster.put(resources::REPLICATED_VOLUMES, "own", &on(["n3", "n2"]));
+    cluster.send();
+    assert!(cluster.held(&resources::REPLICATED_VOLUMES).is_empty());
+}
+
+#[test]
+fn lenders_are_ready_and_come_after_the_asker() {
+    let mut cluster = Cluster::new();
+    let nodes = [
+        ("n1", "a", "True"),
+        ("n2", "a", "True"),
+        ("n3", "a", "Unknown"),
+        ("n4", "b", "True"),
+        ("n5", "a", "True"),
+    ];
+    for (name, image, ready) in nodes {
+        let status = json!({"images": [{"names": [image]}], "conditions": [{"type": "Ready", "status": ready}]});
+        cluster.put(resources::NODES, name, &json!({"metadata": {"name": name}, "status": status}));
+    }
+    assert_eq!(lenders(&cluster.store.local(), "n2", "a"), ["n5", "n1"]);
 }

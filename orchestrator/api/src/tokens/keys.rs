@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::Claims;
+use crate::rotation::{Entry, Ring};
 
 const ALGORITHM: &str = "ES256";
 /// What the header of a ServiceAccount's token calls it.
@@ -56,13 +57,51 @@ impl From<KeyRejected> for KeyError {
 #[derive(Serialize, Deserialize)]
 struct Kept {
     /// The first one signs.
-    keys: Vec<KeptKey>,
+    keys: Vec<Entry<KeptKey>>,
 }
 
+/// One key, as it is kept.
 #[derive(Serialize, Deserialize)]
-struct KeptKey {
+pub struct KeptKey {
     /// PKCS#8, base64.
     private: String,
+}
+
+impl KeptKey {
+    /// A new one.
+    ///
+    /// # Errors
+    /// When there is no randomness.
+    pub fn make() -> Result<Self, KeyError> {
+        let key =
+            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())?;
+        Ok(Self { private: STANDARD.encode(key) })
+    }
+
+    /// What tokens call it.
+    ///
+    /// # Errors
+    /// When it is no key.
+    pub fn id(&self) -> Result<String, KeyError> {
+        Key::read(self).map(|key| key.id)
+    }
+
+    /// Those of a record.
+    ///
+    /// # Errors
+    /// When it has none, or is of another form.
+    pub fn ring(record: &[u8]) -> Result<Ring<Self>, KeyError> {
+        let mut keys = serde_json::from_slice::<Kept>(record)?.keys.into_iter();
+        Ok(Ring { signer: keys.next().ok_or(KeyError::None)?, others: keys.collect() })
+    }
+
+    /// A record of these.
+    ///
+    /// # Errors
+    /// None that is known.
+    pub fn record(Ring { signer, others }: Ring<Self>) -> Result<Vec<u8>, KeyError> {
+        Ok(serde_json::to_vec(&Kept { keys: std::iter::once(signer).chain(others).collect() })?)
+    }
 }
 
 /// See the module.
@@ -93,10 +132,7 @@ impl Keys {
     /// # Errors
     /// When there is no randomness.
     pub fn make() -> Result<Vec<u8>, KeyError> {
-        let key =
-            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())?;
-        let kept = Kept { keys: vec![KeptKey { private: STANDARD.encode(key) }] };
-        Ok(serde_json::to_vec(&kept)?)
+        KeptKey::record(Ring::alone(KeptKey::make()?, None))
     }
 
     /// Reads a record.
@@ -104,9 +140,21 @@ impl Keys {
     /// # Errors
     /// When it has no keys, or one that cannot be read.
     pub fn read(record: &[u8]) -> Result<Self, KeyError> {
-        let kept: Kept = serde_json::from_slice(record)?;
-        let keys: Vec<Key> = kept.keys.iter().map(Key::read).collect::<Result<_, _>>()?;
-        if keys.is_empty() { Err(KeyError::None) } else { Ok(Self(keys)) }
+        let ring = KeptKey::ring(record)?;
+        ring.entries().map(|it| Key::read(&it.key)).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// What tokens call them; the first signs.
+    #[must_use]
+    pub fn ids(&self) -> Vec<String> {
+        self.0.iter().map(|key| key.id.clone()).collect()
+    }
+
+    /// The key by which a token says that it was signed.
+    #[must_use]
+    pub fn named_by(token: &str) -> Option<String> {
+        let header = URL_SAFE_NO_PAD.decode(token.split_once('.')?.0).ok()?;
+        serde_json::from_slice::<Header<'_>>(&header).ok().map(|header| header.kid.to_owned())
     }
 
     /// A token that says this.

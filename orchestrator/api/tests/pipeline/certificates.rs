@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use podium_api::auth::{Attributes, Authorizer, Decision, Subject};
-use podium_api::share::Share;
+use podium_api::share::{Detail, Feeds, Piece};
 use podium_store::View;
 use podium_types::kinds::certificates::pem;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
@@ -159,8 +159,13 @@ fn bundles_are_read_by_service_accounts_and_nodes() {
             assert_eq!(told_of(made).0, 403, "{user:?}");
         }
         let prefix = ObjectKey::prefix(&resources::CLUSTER_TRUST_BUNDLES, None);
-        let share = Share::new("n1").start(&world.store.local());
-        assert_eq!(share.iter().filter(|record| record.key.starts_with(&prefix)).count(), 2);
+        let feeds = Feeds::new(&world.pipeline);
+        let mut feed = feeds.open("n1", Detail::Digests).await.expect("a feed");
+        let whole = feed.next(std::future::pending()).await.expect("the whole");
+        let bundles = whole.pieces.iter().flat_map(Piece::changes).filter(
+            |it| matches!(it, podium_store::MirrorChange::Put(it) if it.key.starts_with(&prefix)),
+        );
+        assert_eq!(bundles.count(), 2);
     });
 }
 

@@ -31,12 +31,12 @@ struct Front {
 }
 
 impl FrontProxy for Front {
-    fn authority_pem(&self) -> &str {
-        &self.pems[0]
+    fn authority_pem(&self) -> String {
+        self.pems[0].clone()
     }
 
-    fn clients_pem(&self) -> &str {
-        &self.pems[1]
+    fn clients_pem(&self) -> String {
+        self.pems[1].clone()
     }
 
     fn certificate(&self) -> Result<Arc<CertifiedKey>, String> {

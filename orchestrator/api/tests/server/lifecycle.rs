@@ -132,8 +132,12 @@ fn further_example(resource: &str) -> Value {
             json!({"spec": {"address": "192.0.2.1", "peerASN": 64512, "localASN": 64513}})
         }
         "allotments" => json!({"spec": {"nodeName": "n1", "bytes": 1}}),
+        "backupplans" => json!({"spec": {"keep": 3}}),
         "networkpolicies" => json!({"spec": {"ingress": [{"ports": [{"port": 80}]}]}}),
+        "podnetworks" => json!({"spec": {"cidr": "10.192.0.0/10"}}),
         "podrosters" => json!({"identities": [{"namespace": "default"}]}),
+        "replicatedvolumes" => json!({"spec": {"bytes": 1}}),
+        "jointokens" => json!({"spec": {"publicKey": "A".repeat(43) + "="}}),
         "stubdomains" => json!({"spec": {"nameservers": ["192.0.2.1"]}}),
         other => panic!("{other} has no example"),
     }
@@ -179,7 +183,9 @@ fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
 fn names(resource: &str) -> Vec<&'static str> {
     match resource {
         "apiservices" => vec!["v1.example.com"],
-        "auditlogs" | "clusterupgrades" | "telemetryexports" => vec!["cluster"],
+        "auditlogs" | "backupplans" | "clusterupgrades" | "podnetworks" | "telemetryexports" => {
+            vec!["cluster"]
+        }
         "customresourcedefinitions" => vec!["lives.example.org"],
         "addresspools" => vec!["life-a"],
         "announcements" | "ipaddresses" => vec!["255.255.255.255", "fe80::42:1dff:fe84:f9e2"],

@@ -4,7 +4,8 @@
 //! and, under `externalTrafficPolicy: Local`, it has an endpoint. Who is fit stays, unless another is of a better [`Rank`]: each move
 //! breaks connections.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
@@ -39,7 +40,7 @@ pub struct Announcers {
 }
 
 /// What speaks against a node that is fit, the worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     endpoints_end: bool,
     cordoned: bool,
@@ -81,6 +82,14 @@ impl Controller for Announcers {
         }
     }
 
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+
+    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+        world.nodes().count()
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some((object, given)) = world.whole::<Announcement>(key) else { return plan };
@@ -119,24 +128,39 @@ impl Announcers {
         }
         let endpoints =
             given.service.as_ref().and_then(|it| endpoints(world, &key_of(it), address));
-        let mut fit = Vec::new();
-        for (key, node) in world.all::<Node>() {
-            let (name, is_new) = (&key.name, !given.nodes.contains(&key.name));
-            let ready = endpoints.as_ref().map_or(Some(true), |it| it.get(&**name).copied());
-            // One that is silent as most are, or starts anew, is given nothing, and loses nothing.
-            let may = !is_new || condition::is(node, "Ready", "True");
-            let Some(ready) = ready.filter(|_| may && can(world, pool, address, node)) else {
-                continue;
-            };
-            let votes = || world.named::<Machine>("", name).is_some_and(|it| is_voter(it));
-            let has_no_api = given.service.is_none() && !votes();
-            let rank = Rank { endpoints_end: !ready, cordoned: is_cordoned(node), has_no_api };
-            fit.push((rank, is_new, *name == self.leader, lot(address, name), name));
-        }
-        fit.sort_unstable();
         let most = if pool.spec.announce == Announce::Link { 1 } else { ROUTES_MAX };
-        let best = fit.iter().take(most).filter(|(rank, ..)| *rank == fit[0].0);
-        let mut names: Vec<String> = best.map(|(.., name)| (*name).clone()).collect();
+        let text = address.to_string();
+        // What a node offers is text to be parsed, so that is asked last, and only until enough are found.
+        let best_of = |names: &mut dyn Iterator<Item = &str>| {
+            let mut in_line = BinaryHeap::new();
+            for name in names {
+                let ready = endpoints.as_ref().map_or(Some(true), |it| it.get(name).copied());
+                let Some((ready, node)) = ready.zip(world.node(name)) else { continue };
+                let is_new = given.nodes.iter().all(|it| it != name);
+                // One that is silent as most are, or starts anew, is given nothing, and loses nothing.
+                if is_new && !condition::is(node, "Ready", "True") {
+                    continue;
+                }
+                let votes = || world.named::<Machine>("", name).is_some_and(|it| is_voter(it));
+                let has_no_api = given.service.is_none() && !votes();
+                let rank = Rank { endpoints_end: !ready, cordoned: is_cordoned(node), has_no_api };
+                in_line.push(Reverse((rank, is_new, name == self.leader, lot(&text, name), name)));
+            }
+            let in_turn = std::iter::from_fn(|| in_line.pop());
+            let fit = in_turn.map(|Reverse((rank, .., name))| (rank, name));
+            let fit = fit.filter(|(_, name)| {
+                world.node(name).is_some_and(|it| can(world, pool, address, it))
+            });
+            fit.take(most).map(|(rank, name)| (rank, name.to_owned())).collect::<Vec<_>>()
+        };
+        let present: BTreeSet<&str> = given.nodes.iter().map(String::as_str).collect();
+        let mut fit = best_of(&mut present.into_iter());
+        // Nobody can be better than those who have it and against whom nothing speaks.
+        if fit.len() < most || fit.iter().any(|(rank, _)| *rank != Rank::default()) {
+            fit = best_of(&mut world.nodes().all().map(|(_, book)| &*book.name));
+        }
+        let best = fit.iter().filter(|(rank, _)| *rank == fit[0].0);
+        let mut names: Vec<String> = best.map(|(_, name)| name.clone()).collect();
         names.sort();
         names
     }
@@ -184,9 +208,9 @@ fn endpoints<'a>(
 }
 
 /// Spreads addresses over nodes without counting them, so that all of a dead node can move at once.
-fn lot(address: IpAddr, node: &str) -> u64 {
+fn lot(address: &str, node: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (address.to_string(), node).hash(&mut hasher);
+    (address, node).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -37,6 +37,10 @@ impl Controller for Tallies {
         }
     }
 
+    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+        world.nodes().count()
+    }
+
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
         let step = if let Some((object, pool)) = world.whole::<AddressPool>(key) {
             status::write(object, &pool.status, &usage(world, pool))

@@ -1,7 +1,8 @@
-//! What keeps a machine from going down: its pods, and their disruption budgets.
+//! What keeps a machine from going down: its pods, their disruption budgets, and volumes of which it has the only copy in sync.
 
 use podium_types::ObjectKey;
 
+use crate::disks::replicated;
 use crate::disruption::{Allowance, Kept};
 use crate::world::World;
 
@@ -12,7 +13,7 @@ pub(super) struct Leaving {
     pub(super) left: usize,
     /// Those that may be evicted now, all of them, with their uids.
     pub(super) free: Vec<(ObjectKey, String)>,
-    /// Budgets that let none of theirs go, in words.
+    /// Budgets that let none of theirs go, and volumes whose other copies are catching up, in words.
     pub(super) blocked: Vec<String>,
 }
 
@@ -39,6 +40,10 @@ pub(super) fn leaving(world: &World, node: &str) -> Leaving {
                 leaving.blocked.push(format!("several disruption budgets keep {name}"));
             }
         }
+    }
+    for claim in replicated::waiting_for(world, node) {
+        leaving.left += 1;
+        leaving.blocked.push(format!("the other copies of the claim {claim} are catching up"));
     }
     leaving
 }

@@ -2,7 +2,7 @@
 
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 
-use super::{POLICY_PROTECTION, allotment, handle_of, touched, volumes_of};
+use super::{Holding, POLICY_PROTECTION, handle_of, touched, volumes_of};
 use crate::bugs::{self, Bug};
 use crate::collector::remove_finalizer;
 use crate::controller::Controller;
@@ -35,18 +35,19 @@ impl Controller for Deleter {
         let found =
             world.whole::<Volume>(key).and_then(|(object, it)| Some((object, it, handle_of(it)?)));
         let Some((object, volume, handle)) = found else { return Plan::nothing() };
-        let step = match (allotment(world, handle), is_due(world, volume)) {
+        let step = match (Holding::named(world, handle), is_due(world, volume)) {
             (Some((order, _)), true) if !order.terminating() => {
                 Some(order.delete(Propagation::Background))
             }
-            (Some((_, it)), true) if it.spec.erase && !it.status.message.is_empty() => {
-                let why = format!("on {}: {}", it.spec.node_name, it.status.message);
+            (Some((_, it)), true) => {
+                let Some(why) = it.complaint().filter(|_| it.is_to_be_erased()) else {
+                    return Plan::nothing();
+                };
                 return tell(world, key, COMPONENT, (Severity::Warning, "VolumeFailedDelete", why));
             }
-            (Some(_), true) => None,
             (None, true) if !object.terminating() => Some(object.delete(Propagation::Background)),
             // Until the Allotment knows that it is in use, this volume is all that says so.
-            (Some((_, it)), false) if !it.spec.made_for.is_empty() => None,
+            (Some((_, it)), false) if !it.made_for().is_empty() => None,
             (Some(_), false) if may_become_due(volume) => None,
             (_, _) => let_go(object),
         };

@@ -3,18 +3,25 @@
 //! Allotment and volume are both called `pvc-<uid of the claim>`. A node that has no room gives the claim back to the scheduler. A copy
 //! lies where its source does, so it waits for no pod: the pod follows it. A claim that no node could serve has none selected: it would
 //! count against that node's room for ever.
+//!
+//! Of a replicated volume, all this holds for the first copy. It is handed out when all its copies are in sync.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{
     Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER,
 };
+use podium_types::kinds::podium::replicated_volume::{
+    CopyOrder, FIRST_COPY, REPLICATED_DRIVER, ReplicatedVolume, ReplicatedVolumeSpec,
+};
 use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
 use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
 use serde_json::{Value, json};
 
+use super::replicated::{self, Policy};
+use super::source::{self, Source};
 use super::{
-    POLICY_PROTECTION, allotment, bytes, is_built_in, messenger, order, quantity,
-    readiness_changed, source, surveyor, touched,
+    Holding, POLICY_PROTECTION, bytes, handle_for, is_built_in, is_on_disks, messenger, order,
+    quantity, surveyor, touched,
 };
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
@@ -38,7 +45,7 @@ impl Controller for Provisioner {
 
     fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
         let named =
-            touched(world, change).into_iter().filter_map(|(_, it)| it.spec.claim.split_once('/'));
+            touched(world, change).into_iter().filter_map(|(_, it)| it.claim().split_once('/'));
         let mut keys: Vec<_> = named.map(|(namespace, name)| claim_key(namespace, name)).collect();
         keys.extend(change.after::<Claim>().map(|_| (*change.key).clone()));
         keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
@@ -46,10 +53,11 @@ impl Controller for Provisioner {
         let phase = |claim: Option<&std::sync::Arc<Claim>>| claim.map(|it| it.phase.clone());
         let may_help_others = [Class::RESOURCE, snapshot::SNAPSHOTS, snapshot::CONTENTS]
             .contains(resource)
-            || readiness_changed(change)
+            || replicated::place_changed(change)
             || surveyor::room_changed(change);
-        let may_be_source =
-            *resource == Allotment::RESOURCE || phase(change.before()) != phase(change.after());
+        let may_be_source = *resource == Allotment::RESOURCE
+            || replicated::sync_changed(change)
+            || phase(change.before()) != phase(change.after());
         if may_help_others || may_be_source {
             let classes = world.all::<Class>().filter(|(_, it)| driver_of(it).is_some());
             let waiting = classes
@@ -62,27 +70,44 @@ impl Controller for Provisioner {
 
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
         let Some(wish) = Wish::of(world, key) else { return Plan::nothing() };
-        let planned = match (allotment(world, &wish.name), refusal(wish.claim, wish.class)) {
+        let planned = match (Holding::named(world, &wish.name), refusal(wish.claim, wish.class)) {
             (None, Some(_)) if wish.claim.provisioning.node.is_some() => {
                 Ok(Plan::of(vec![wish.give_back()]))
             }
             (None, Some(why)) => Err(why),
-            (None, None) => wish.order().map(|spec| Plan::of(vec![order(&wish.name, &spec)])),
+            (None, None) => wish.order().map(|step| Plan::of(step.into_iter().collect())),
             (Some((object, _)), _) if object.terminating() => Ok(Plan::nothing()),
-            (Some((object, allotment)), _) => wish.follow(object, allotment),
+            (Some((object, Holding::Single(it))), _) => wish.follow(object, it),
+            (Some((object, Holding::Replicated(it))), _) => wish.follow_copies(object, it),
         };
         planned.unwrap_or_else(|why| tell(world, key, COMPONENT, (Severity::Warning, FAILED, why)))
+    }
+
+    /// Machines are chosen for the copies of one volume after the other: at once, all would choose the same.
+    fn family(&self, world: &World, key: &ObjectKey) -> ObjectKey {
+        let class = world.get::<Claim>(key).and_then(|claim| claim.class(world));
+        match class.and_then(driver_of) {
+            Some(REPLICATED_DRIVER) => replicated::family(),
+            Some(_) | None => key.clone(),
+        }
     }
 }
 
 /// Why the built-in driver of a class makes no volume for a claim, on whichever node. `None` also for other drivers.
 pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
     let driver = driver_of(class)?;
-    let is_local = driver == LOCAL_DRIVER;
-    let known: &[&str] = if is_local { &["disk"] } else { &["server", "share"] };
+    let is_local = is_on_disks(driver);
+    let known: &[&str] = match driver {
+        LOCAL_DRIVER => &["disk"],
+        REPLICATED_DRIVER => &replicated::PARAMETERS,
+        _ => &["server", "share"],
+    };
     let mut parameters = class.terms.parameters.keys();
     if let Some(other) = parameters.find(|name| !known.contains(&name.as_str())) {
         return Some(format!("{driver} has no parameter {other:?}, only {known:?}"));
+    }
+    if let Err(why) = Policy::of(class) {
+        return Some(why);
     }
     let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
     let lacking = [
@@ -115,7 +140,7 @@ impl<'a> Wish<'a> {
     fn of(world: &'a World, key: &ObjectKey) -> Option<Self> {
         let (object, claim) = world.whole::<Claim>(key)?;
         let class = claim.class(world)?;
-        let (driver, name) = (driver_of(class)?, format!("pvc-{}", object.uid()));
+        let (driver, name) = (driver_of(class)?, handle_for(claim));
         let asked = &claim.provisioning;
         let is_asked =
             asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
@@ -128,8 +153,8 @@ impl<'a> Wish<'a> {
             .then_some(Self { world, object, claim, class, driver, name })
     }
 
-    /// What is to be made, or why nothing can be.
-    fn order(&self) -> Result<AllotmentSpec, String> {
+    /// The step that orders it or what it needs first; or why nothing can be made.
+    fn order(&self) -> Result<Option<Step>, String> {
         let (claim, key) = (self.claim, &self.object.key);
         let mut spec = AllotmentSpec {
             bytes: bytes(claim.shape.size),
@@ -148,17 +173,43 @@ impl<'a> Wish<'a> {
                 options,
             });
             spec.node_name = messenger(self.world).ok_or("no node is Ready")?.to_owned();
-            return Ok(spec);
+            return Ok(Some(order::<Allotment>(&self.name, &spec)));
         }
-        spec.disk = self.parameter("disk").unwrap_or_default();
-        match (&claim.source, &claim.provisioning.node) {
-            (Some(named), _) => {
-                (spec.source, spec.node_name) = source::find(self.world, claim, named)?;
-            }
-            (None, Some(selected)) => spec.node_name.clone_from(selected),
-            (None, None) => spec.node_name = self.roomiest(&spec)?,
+        let mut node = claim.provisioning.node.clone();
+        match claim.source.as_ref().map(|it| source::find(self.world, claim, it)).transpose()? {
+            Some(Source::Coming(step)) => return Ok(step),
+            Some(Source::At(source, there)) => (spec.source, node) = (source, Some(there)),
+            None => {}
         }
-        Ok(spec)
+        if self.driver == REPLICATED_DRIVER {
+            return self.order_copies(spec, node.as_deref()).map(Some);
+        }
+        surveyor::disk_of(self.class).clone_into(&mut spec.disk);
+        spec.node_name = node.map_or_else(|| self.roomiest(&spec), Ok)?;
+        Ok(Some(order::<Allotment>(&self.name, &spec)))
+    }
+
+    /// The step that orders the same as a replicated volume, with its first copy on this node.
+    fn order_copies(&self, like: AllotmentSpec, first: Option<&str>) -> Result<Step, String> {
+        let AllotmentSpec { bytes, block, source, claim, made_for, .. } = like;
+        let replicas = Policy::of(self.class)?.copies;
+        let spec = ReplicatedVolumeSpec {
+            bytes,
+            block,
+            replicas,
+            copies: replicated::first_copies(
+                self.world,
+                (self.claim, self.class),
+                first,
+                replicas,
+            )?,
+            last_copy: replicas,
+            source,
+            claim,
+            made_for,
+            ..ReplicatedVolumeSpec::default()
+        };
+        Ok(order::<ReplicatedVolume>(&self.name, &spec))
     }
 
     /// The step that takes the selected node from the claim.
@@ -179,7 +230,7 @@ impl<'a> Wish<'a> {
         let nodes = self.world.all::<Node>().filter(|(_, node)| open(node));
         let rooms = nodes.filter_map(|(key, _)| {
             let machine = self.world.named::<Machine>("", &key.name)?;
-            Some((surveyor::rooms(machine, self.class).max()?, &key.name))
+            Some((surveyor::rooms(machine, surveyor::disk_of(self.class)).max()?, &key.name))
         });
         let best = rooms.max().filter(|(room, _)| *room >= spec.bytes);
         best.map(|(_, node)| node.clone())
@@ -191,7 +242,7 @@ impl<'a> Wish<'a> {
         let Allotment { spec, status, .. } = allotment;
         let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());
         let is_placed = spec.nfs.is_none() && spec.source.is_empty();
-        let mut anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        let anew = Plan::of(vec![object.delete(Propagation::Background)]);
         if spec.nfs.is_none() && self.world.node(node).is_none()
             || is_placed && selected.is_some_and(|it| it != node)
         {
@@ -200,28 +251,11 @@ impl<'a> Wish<'a> {
         let why = format!("on {node}: {}", status.message);
         match status.phase {
             None | Some(AllotmentPhase::Erased) => Ok(Plan::nothing()),
-            Some(AllotmentPhase::Ready) => {
-                let step =
-                    Step::Create { resource: Volume::RESOURCE, object: self.volume(allotment) };
-                let message = format!("Successfully provisioned volume {}", self.name);
-                let mut plan = Plan::nothing();
-                plan.push_told(
-                    step,
-                    self.object.notice(
-                        COMPONENT,
-                        Severity::Normal,
-                        "ProvisioningSucceeded",
-                        message,
-                    ),
-                );
-                Ok(plan)
-            }
+            Some(AllotmentPhase::Ready) => Ok(self.hand_out(Holding::Single(allotment))),
             // Nobody has written to it yet.
             Some(AllotmentPhase::Lost) => Ok(anew),
             Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
-                let back = self.give_back();
-                anew.push_told(back, self.object.notice(COMPONENT, Severity::Warning, FAILED, why));
-                Ok(anew)
+                Ok(self.elsewhere(anew, why))
             }
             Some(AllotmentPhase::Refused)
                 if is_placed && self.roomiest(spec).is_ok_and(|it| it != *node) =>
@@ -232,15 +266,62 @@ impl<'a> Wish<'a> {
         }
     }
 
-    fn volume(&self, Allotment { spec, status, .. }: &Allotment) -> Value {
+    /// The same for a replicated volume. Once one copy is in sync, `replicated::Tender` sees to the others.
+    fn follow_copies(&self, object: &Object, volume: &ReplicatedVolume) -> Result<Plan, String> {
+        let (ReplicatedVolume { spec, status, .. }, holding) =
+            (volume, Holding::Replicated(volume));
+        let anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        let selected = self.claim.provisioning.node.as_ref().filter(|_| spec.source.is_empty());
+        let is_left = |node: &String| self.world.node(node).is_none();
+        let first = spec.members().find(|it| it.id == FIRST_COPY);
+        let phase = first.and_then(|it| status.copy(it.id).phase);
+        let is_moved = |it: &CopyOrder| selected.is_some_and(|node| *node != it.node_name);
+        let is_lost = phase == Some(AllotmentPhase::Lost);
+        // Nobody has written to it yet.
+        if volume.in_sync().all(|it| is_left(&it.node_name))
+            && first.is_none_or(|it| is_left(&it.node_name) || is_moved(it) || is_lost)
+        {
+            return Ok(anew);
+        }
+        let is_whole = volume.in_sync().count() >= spec.replicas as usize;
+        match holding.complaint() {
+            _ if is_whole => Ok(self.hand_out(holding)),
+            Some(why) if selected.is_some() && phase == Some(AllotmentPhase::Refused) => {
+                Ok(self.elsewhere(anew, why))
+            }
+            Some(why) => Err(why),
+            None => Ok(Plan::nothing()),
+        }
+    }
+
+    /// `anew`, and the scheduler chooses another node.
+    fn elsewhere(&self, mut anew: Plan, why: String) -> Plan {
+        let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, why);
+        anew.push_told(self.give_back(), notice);
+        anew
+    }
+
+    fn hand_out(&self, holding: Holding<'_>) -> Plan {
+        let step = Step::Create { resource: Volume::RESOURCE, object: self.volume(holding) };
+        let message = format!("Successfully provisioned volume {}", self.name);
+        let mut plan = Plan::nothing();
+        plan.push_told(
+            step,
+            self.object.notice(COMPONENT, Severity::Normal, "ProvisioningSucceeded", message),
+        );
+        plan
+    }
+
+    fn volume(&self, holding: Holding<'_>) -> Value {
+        let ((ordered, has), is_block) = (holding.bytes(), self.claim.shape.is_block);
         let (key, terms) = (&self.object.key, &self.class.terms);
         let mut volume = json!({
             "apiVersion": "v1", "kind": Volume::KIND,
             "metadata": {"name": self.name, "annotations": {PROVISIONED_BY: self.driver}, "finalizers": [POLICY_PROTECTION]},
             "spec": {
-                "capacity": {"storage": quantity(status.bytes.max(spec.bytes)).max(self.claim.shape.size).to_string()},
+                "capacity": {"storage": quantity(has.max(ordered)).max(self.claim.shape.size).to_string()},
                 "accessModes": self.claim.shape.modes,
-                "volumeMode": if spec.block { "Block" } else { "Filesystem" },
+                "volumeMode": if is_block { "Block" } else { "Filesystem" },
                 "storageClassName": self.class.name,
                 "persistentVolumeReclaimPolicy": if terms.retains { "Retain" } else { "Delete" },
                 "claimRef": {"apiVersion": "v1", "kind": Claim::KIND, "namespace": key.namespace, "name": key.name, "uid": self.object.uid()},
@@ -248,9 +329,11 @@ impl<'a> Wish<'a> {
             },
         });
         let own = &mut volume["spec"];
-        if !terms.mount_options.is_empty() && !spec.block {
+        if !terms.mount_options.is_empty() && !is_block {
             own["mountOptions"] = json!(terms.mount_options);
         }
+        // Where the copies are changes, so the scheduler asks the ReplicatedVolume.
+        let Holding::Single(Allotment { spec, .. }) = holding else { return volume };
         if let Some(AllotmentServer { server, share, .. }) = &spec.nfs {
             own["csi"]["volumeAttributes"] =
                 json!({"server": server, "share": share, "subDir": self.name});

@@ -2,11 +2,12 @@
 //!
 //! The node grows file and file system in one go, in use or not, so no pod has to come or to wait for it.
 
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, LOCAL_DRIVER};
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
 use podium_types::{Now, ObjectKey, Severity};
 use serde_json::{Value, json};
 
-use super::{allotment, bytes, handle_of, quantity, touched, volumes_of};
+use super::replicated::{self, CLOSED, DEGRADED};
+use super::{Holding, bytes, handle_of, is_on_disks, quantity, touched, volumes_of};
 use crate::controller::Controller;
 use crate::object::Object;
 use crate::plan::Plan;
@@ -46,11 +47,21 @@ impl Controller for Resizer {
             return Plan::nothing();
         };
         let mut plan = Plan::nothing();
-        let condition = match allotment(world, handle) {
-            Some((order, allotment)) => lost(world, allotment)
-                .or_else(|| grow(&mut plan, claim, volume, (order, allotment))),
-            None if volume.csi.as_ref().is_some_and(|(driver, _)| driver == LOCAL_DRIVER) => {
-                Some((LOST, format!("there is no Allotment {handle}")))
+        let condition = match Holding::named(world, handle) {
+            Some((order, holding @ Holding::Single(allotment))) => lost(world, allotment)
+                .or_else(|| grow(world, &mut plan, (claim, volume), (order, holding))),
+            Some((order, holding @ Holding::Replicated(record))) => {
+                replicated::closed(world, record)
+                    .map(|why| (CLOSED, why))
+                    .or_else(|| grow(world, &mut plan, (claim, volume), (order, holding)))
+                    .or_else(|| {
+                        Some((DEGRADED, replicated::degraded(world, record, now, &mut plan)?))
+                    })
+            }
+            None if volume.csi.as_ref().is_some_and(|(driver, _)| is_on_disks(driver)) => {
+                let is_replicated = replicated::is_replicated(volume);
+                let kind = if is_replicated { "ReplicatedVolume" } else { "Allotment" };
+                Some((LOST, format!("there is no {kind} {handle}")))
             }
             // An export that was there before.
             None => return plan,
@@ -73,24 +84,31 @@ fn lost(world: &World, Allotment { spec, status, .. }: &Allotment) -> Option<Con
 }
 
 fn grow(
+    world: &World,
     plan: &mut Plan,
-    claim: &Claim,
-    volume: &Volume,
-    (object, Allotment { spec, status, .. }): (&Object, &Allotment),
+    (claim, volume): (&Claim, &Volume),
+    (object, holding): (&Object, Holding<'_>),
 ) -> Option<Condition> {
     let (asked, wanted) = (claim.shape.size, bytes(claim.shape.size));
-    // Also downwards, when a wish that could not be granted is taken back.
-    if spec.bytes != wanted && spec.bytes.max(wanted) > status.bytes {
+    let (ordered, has) = holding.bytes();
+    let is_to_be_ordered = match holding {
+        // Also downwards, when a wish that could not be granted is taken back.
+        Holding::Single(_) => ordered != wanted && ordered.max(wanted) > has,
+        Holding::Replicated(_) if wanted <= ordered.max(has) => false,
+        Holding::Replicated(record) => match replicated::without_room(world, record, wanted) {
+            Some(why) => return Some((CANNOT_GROW, why)),
+            None => true,
+        },
+    };
+    if is_to_be_ordered {
         plan.push(object.patch(None, json!({"spec": {"bytes": wanted}})));
     }
-    if status.bytes < wanted {
-        return Some(match status.message.as_str() {
-            "" => (RESIZING, format!("to {asked}")),
-            why => (CANNOT_GROW, format!("on {}: {why}", spec.node_name)),
-        });
+    if has < wanted {
+        let resizing = || (RESIZING, format!("to {asked}"));
+        return Some(holding.complaint().map_or_else(resizing, |why| (CANNOT_GROW, why)));
     }
     if volume.shape.size < asked {
-        let size = quantity(status.bytes).max(asked).to_string();
+        let size = quantity(has).max(asked).to_string();
         plan.push(volume.head.patch(None, json!({"spec": {"capacity": {"storage": size}}})));
     }
     None
@@ -104,8 +122,9 @@ fn note(
     condition: Option<Condition>,
     now: Now,
 ) {
-    let is_ours =
-        |it: &&Value| [RESIZING, CANNOT_GROW, LOST].iter().any(|name| it["type"] == *name);
+    let is_ours = |it: &&Value| {
+        [RESIZING, CANNOT_GROW, LOST, CLOSED, DEGRADED].iter().any(|name| it["type"] == *name)
+    };
     let (ours, others): (Vec<&Value>, Vec<&Value>) = claim.conditions.iter().partition(is_ours);
     let holds = match (&condition, ours.as_slice()) {
         (Some((name, message)), [said]) => said["type"] == *name && said["message"] == *message,
@@ -122,7 +141,7 @@ fn note(
     let status = json!({"conditions": conditions, "capacity": {"storage": size.to_string()}});
     let step = object.patch(Some("status"), json!({"status": status}));
     let (severity, reason, message) = match condition {
-        Some((LOST, why)) => (Severity::Warning, LOST, why),
+        Some((name @ (LOST | CLOSED | DEGRADED), why)) => (Severity::Warning, name, why),
         Some((CANNOT_GROW, why)) => (Severity::Warning, "VolumeResizeFailed", why),
         None if has_grown => {
             (Severity::Normal, "VolumeResizeSuccessful", format!("it has {size} now"))

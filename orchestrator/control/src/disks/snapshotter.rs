@@ -1,14 +1,12 @@
-//! Snapshots of `local.podium.dev`: each VolumeSnapshotContent of the driver has an Allotment, which is a copy of its volume's.
+//! Snapshots of `local.podium.dev` and `replicated.podium.dev`: each VolumeSnapshotContent of theirs has an Allotment, which is a copy of its volume's.
 //!
 //! The content learns its handle when the copy is whole. One that was lost is never made again: it would be of another moment.
 
-use podium_types::kinds::podium::allotment::{
-    Allotment, AllotmentPhase, AllotmentSpec, LOCAL_DRIVER,
-};
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::{Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
-use super::{allotment, is_built_in, order, touched};
+use super::{Holding, allotment, is_built_in, is_on_disks, order, replicated, touched};
 use crate::collector::remove_finalizer;
 use crate::controller::Controller;
 use crate::plan::Plan;
@@ -55,11 +53,11 @@ pub(super) fn allotment_of(content: &Content<'_>) -> String {
 
 /// Whether it keeps the bytes of this Allotment.
 pub(super) fn holds(content: &Content<'_>, name: &str) -> bool {
-    content.driver() == LOCAL_DRIVER && content.handle() == Some(name) && !content.is_due()
+    is_on_disks(content.driver()) && content.handle() == Some(name) && !content.is_due()
 }
 
 fn take(world: &World, content: &Content<'_>, now: Now) -> Result<Option<Step>, String> {
-    if content.driver() != LOCAL_DRIVER {
+    if !is_on_disks(content.driver()) {
         return Err(format!("{} does not support snapshots", content.driver()));
     }
     let name = allotment_of(content);
@@ -67,20 +65,8 @@ fn take(world: &World, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
         let volume = content.volume_handle().filter(|_| content.handle().is_none());
         let volume =
             volume.ok_or_else(|| format!("there is no Allotment {name} that is a snapshot"))?;
-        let (_, source) = allotment(world, volume)
-            .filter(|(object, it)| {
-                !object.terminating() && it.status.was_made() && it.spec.nfs.is_none()
-            })
-            .ok_or_else(|| format!("there is no Allotment {volume}"))?;
-        let spec = AllotmentSpec {
-            snapshot: true,
-            source: volume.to_owned(),
-            made_for: content.object.uid().to_owned(),
-            bytes: 0,
-            erase: false,
-            ..source.spec.clone()
-        };
-        return Ok(Some(order(&name, &spec)));
+        let spec = copy_of(world, volume, content.object.uid())?;
+        return Ok(Some(order::<Allotment>(&name, &spec)));
     };
     let Allotment { spec, status, .. } = copy;
     match status.phase {
@@ -99,6 +85,25 @@ fn take(world: &World, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
         Some(AllotmentPhase::Refused | AllotmentPhase::Lost) => {
             Err(format!("on {}: {}", spec.node_name, status.message))
         }
+    }
+}
+
+/// What to order for a snapshot of the volume with this handle, for the content with this uid.
+fn copy_of(world: &World, handle: &str, uid: &str) -> Result<AllotmentSpec, String> {
+    match Holding::named(world, handle).filter(|(object, _)| !object.terminating()) {
+        Some((_, Holding::Single(it))) if it.status.was_made() && it.spec.nfs.is_none() => {
+            Ok(AllotmentSpec {
+                snapshot: true,
+                source: handle.to_owned(),
+                made_for: uid.to_owned(),
+                bytes: 0,
+                erase: false,
+                ..it.spec.clone()
+            })
+        }
+        Some((_, Holding::Replicated(volume))) => replicated::order_of_snapshot(world, volume, uid)
+            .map_err(|why| format!("the volume {handle} {why}")),
+        Some(_) | None => Err(format!("there is no Allotment {handle}")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The life of an Allotment, and the one place where bytes are ordered to be erased.
+//! The life of an Allotment or a ReplicatedVolume, and the one place where bytes are ordered to be erased.
 //!
 //! ```text
 //!   made for somebody ──(a volume or a snapshot holds it)──► in use ──(deleted)──┐
@@ -7,12 +7,13 @@
 //!
 //! One that is in use and held by nobody stays: its volume had the policy `Retain`.
 
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
-use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::{Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
 use super::{
-    BYTES_PROTECTION, allotment, allotment_key, deleter, handle_of, messenger, snapshotter,
+    BYTES_PROTECTION, Holding, deleter, handle_for, handle_of, messenger, snapshotter, source,
     touched, volumes_of,
 };
 use crate::collector::remove_finalizer;
@@ -21,7 +22,7 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::scheduler::filter;
 use crate::snapshot::Content;
-use crate::storage::{Claim, Volume};
+use crate::storage::{Claim, Link, Volume};
 use crate::world::{Change, World};
 
 /// See the module.
@@ -34,34 +35,32 @@ impl Controller for Steward {
     }
 
     fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
-        let own = touched(world, change).into_iter().flat_map(|(name, it)| [name, &it.spec.source]);
+        let own = touched(world, change).into_iter().flat_map(|(name, it)| [name, it.source()]);
         let of_volumes = change.sides_of::<Volume>().filter_map(|it| handle_of(it));
-        let mut names: Vec<String> = own.chain(of_volumes).map(str::to_owned).collect();
-        names.extend(change.sides_of::<Claim>().map(|claim| format!("pvc-{}", claim.head.uid)));
+        let ordered = change.sides_of::<ReplicatedVolume>().flat_map(|it| &it.spec.snapshot);
+        let named = own.chain(of_volumes).chain(ordered.map(|it| it.name.as_str()));
+        let mut names: Vec<String> = named.map(str::to_owned).collect();
+        names.extend(
+            change.sides_of::<Claim>().flat_map(|it| [handle_for(it), source::go_between(it)]),
+        );
         names.extend(
             change.sides().filter_map(Content::of).map(|it| snapshotter::allotment_of(&it)),
         );
-        names
-            .iter()
-            .map(|name| allotment_key(name))
-            .filter(|key| world.object(key).is_some())
-            .collect()
+        let found = names.iter().filter_map(|name| Holding::named(world, name));
+        found.map(|(object, _)| (*object.key).clone()).collect()
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
-        let step = allotment(world, &key.name).and_then(|(object, it)| next(world, object, it));
+        let step = world.object(key).and_then(|object| next(world, object, Holding::of(object)?));
         Plan::of(step.into_iter().collect())
     }
 }
 
-fn next(world: &World, object: &Object, allotment: &Allotment) -> Option<Step> {
-    let (name, Allotment { spec, status, .. }) = (&object.key.name, allotment);
+fn next(world: &World, object: &Object, holding: Holding<'_>) -> Option<Step> {
+    let (name, made_for) = (&object.key.name, holding.made_for());
     let respec = |spec| Some(object.patch(None, json!({"spec": spec})));
-    if spec.erase {
-        // A machine that has left can come back only after a reset.
-        let node = &spec.node_name;
-        let has_left = world.node(node).is_none() && world.named::<Machine>("", node).is_none();
-        if status.phase == Some(AllotmentPhase::Erased) || (has_left && spec.nfs.is_none()) {
+    if holding.is_to_be_erased() {
+        if holding.is_erased(world) {
             return match object.terminating() {
                 true => object
                     .metadata
@@ -70,15 +69,16 @@ fn next(world: &World, object: &Object, allotment: &Allotment) -> Option<Step> {
                 false => Some(object.delete(Propagation::Background)),
             };
         }
-    } else if !spec.made_for.is_empty() && is_held(world, name, allotment) {
+    } else if !made_for.is_empty() && is_held(world, name, holding) {
         return respec(json!({"madeFor": null}));
     } else if object.terminating() {
-        if !is_held(world, name, allotment) && !is_being_copied(world, name) {
+        if !is_held(world, name, holding) && !is_in_a_copying(world, name, holding) {
             return respec(json!({"erase": true}));
         }
-    } else if !spec.made_for.is_empty() && !is_awaited(world, name, &spec.made_for) {
+    } else if !made_for.is_empty() && !is_awaited(world, name, made_for) {
         return Some(object.delete(Propagation::Background));
     }
+    let Holding::Single(Allotment { spec, status, .. }) = holding else { return None };
     let has_work = spec.erase || !status.was_made() || status.bytes < spec.bytes;
     let is_ready = world.node(&spec.node_name).is_some_and(|node| filter::ready(node));
     if spec.nfs.is_some() && has_work && !is_ready {
@@ -87,21 +87,29 @@ fn next(world: &World, object: &Object, allotment: &Allotment) -> Option<Step> {
     None
 }
 
-fn is_held(world: &World, name: &str, allotment: &Allotment) -> bool {
-    let mut contents = Content::all(world).take_while(|_| allotment.spec.snapshot);
+fn is_held(world: &World, name: &str, holding: Holding<'_>) -> bool {
+    let is_snapshot = matches!(holding, Holding::Single(it) if it.spec.snapshot);
+    let mut contents = Content::all(world).take_while(|_| is_snapshot);
     volumes_of(world, name).any(|volume| !deleter::is_due(world, volume))
         || contents.any(|content| snapshotter::holds(&content, name))
 }
 
-fn is_being_copied(world: &World, name: &str) -> bool {
-    let mut copies = world.all::<Allotment>().filter(|(_, it)| it.spec.source == name);
-    copies.any(|(_, it)| !it.status.was_made() && !it.spec.erase)
+/// Whether something is still to be filled from it, or a replicated volume is ordered to fill it.
+fn is_in_a_copying(world: &World, name: &str, holding: Holding<'_>) -> bool {
+    let link = Link::CopyOf(name.to_owned());
+    let singles = world.linked::<Allotment>(&link).map(Holding::Single);
+    let mut copies = singles.chain(world.linked(&link).map(Holding::Replicated));
+    let source = world.named::<ReplicatedVolume>("", holding.source());
+    copies.any(Holding::needs_source)
+        || source.and_then(|it| it.spec.snapshot.as_ref()).is_some_and(|it| it.name == name)
 }
 
 /// Whether the claim or the content with this uid may still take it.
 fn is_awaited(world: &World, name: &str, uid: &str) -> bool {
     world.by_uid(uid).is_some_and(|object| {
         let taken = Claim::of(&object.view).and_then(|claim| claim.volume.as_deref());
-        !object.terminating() && taken.is_none_or(|volume| volume == name)
+        // A replicated volume that is restored waits for the snapshot that it begins as.
+        let is_filled = Holding::of(object).is_some_and(|it| !it.needs_source());
+        !object.terminating() && !is_filled && taken.is_none_or(|volume| volume == name)
     })
 }

@@ -1,13 +1,13 @@
-//! A CSIStorageCapacity for each class of `local.podium.dev` and each machine that has told of its room.
+//! A CSIStorageCapacity for each class of `local.podium.dev` or `replicated.podium.dev` and each machine that has told of its room.
 //!
 //! Keys stand for pairs: the class in the place of a namespace, and the node.
 
-use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, Room};
+use podium_types::kinds::podium::allotment::Room;
 use podium_types::names::derived;
 use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
-use super::quantity;
+use super::{is_on_disks, quantity};
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
@@ -29,10 +29,10 @@ impl Controller for Surveyor {
         let pair = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
         let name = change.key.name.as_str();
         if room_changed(change) {
-            let classes = world.all::<Class>().filter(|(_, class)| is_local(class));
+            let classes = world.all::<Class>().filter(|(_, class)| takes_room(class));
             return classes.map(|(class, _)| pair(&class.name, name)).collect();
         }
-        if change.sides_of::<Class>().any(|class| is_local(class)) {
+        if change.sides_of::<Class>().any(|class| takes_room(class)) {
             return world.all::<Machine>().map(|(node, _)| pair(name, &node.name)).collect();
         }
         let told = change.sides_of::<Capacity>().filter_map(|it| {
@@ -48,10 +48,10 @@ impl Controller for Surveyor {
             world.whole::<Capacity>(&ObjectKey::new(Capacity::RESOURCE, NAMESPACE, name.clone()));
         let pair = world
             .named::<Machine>("", node)
-            .zip(world.named::<Class>("", class).filter(|it| is_local(it)));
+            .zip(world.named::<Class>("", class).filter(|it| takes_room(it)));
         let sizes = pair.and_then(|(machine, class)| {
-            let all = rooms(machine, class).fold(0, u64::saturating_add);
-            Some((quantity(all), quantity(rooms(machine, class).max()?)))
+            let all = rooms(machine, disk_of(class)).fold(0, u64::saturating_add);
+            Some((quantity(all), quantity(rooms(machine, disk_of(class)).max()?)))
         });
         let Some((free, largest)) = sizes else {
             return Plan::of(
@@ -79,12 +79,15 @@ impl Controller for Surveyor {
     }
 }
 
-/// The bytes that are left on each disk of a machine that the class may use.
-pub(super) fn rooms<'a>(machine: &'a Machine, class: &'a Class) -> impl Iterator<Item = u64> {
-    let wanted = class.terms.parameters.get("disk").filter(|disk| !disk.is_empty());
-    let usable =
-        said(machine).iter().filter(move |room| wanted.is_none_or(|disk| *disk == room.disk));
+/// The bytes that are left on a disk of a machine; on each, if none is named.
+pub(super) fn rooms<'a>(machine: &'a Machine, disk: &'a str) -> impl Iterator<Item = u64> {
+    let usable = said(machine).iter().filter(move |room| disk.is_empty() || disk == room.disk);
     usable.map(|room| room.bytes)
+}
+
+/// The disk that a class names; empty if it names none.
+pub(super) fn disk_of(class: &Class) -> &str {
+    class.terms.parameters.get("disk").map_or("", String::as_str)
 }
 
 pub(super) fn room_changed(change: &Change) -> bool {
@@ -97,6 +100,6 @@ fn said(machine: &Machine) -> &[Room] {
     machine.status.as_ref().map(|status| status.room.as_slice()).unwrap_or_default()
 }
 
-fn is_local(class: &Class) -> bool {
-    class.provisioner.as_deref() == Some(LOCAL_DRIVER)
+fn takes_room(class: &Class) -> bool {
+    class.provisioner.as_deref().is_some_and(is_on_disks)
 }

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! Keys are planned in the order in which they were asked for, except that a parked key lets others pass. A key that is
-//! asked for while it runs is queued again when it ends; one that is asked for while it backs off waits that out.
+//! asked for while it runs is queued again when it ends; one that is asked for while it backs off waits that out, and so does one that
+//! rests. Only in a long queue do urgent keys go before the others; among themselves they keep their order too.
 //!
 //! Every call costs as much as it changes, however many keys and families there are.
 
@@ -24,6 +25,11 @@ use podium_types::ObjectKey;
 const FIRST_DELAY: Duration = Duration::from_millis(5);
 /// The longest delay: a refusal that lasts (a quota, an admission rule) is looked at again about once a minute.
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
+
+/// A queue is long from so many keys on: more than one step of the driver plans.
+const LONG: usize = 512;
+/// Added to the place of each key that does not go before the others.
+const BEHIND_URGENT: u64 = 1 << 63;
 
 /// One key of one controller.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +51,7 @@ enum State {
     Parked { place: u64 },
     /// Being planned and applied.
     Running { family: ObjectKey, asked: bool },
-    /// Backing off; its timer ends that.
+    /// Backing off, or resting; its timer ends that.
     Delayed,
     /// There is something to do that may wait; its timer ends that, and whatever asks for it.
     PutOff,
@@ -58,6 +64,8 @@ struct Task {
     timer: Option<Duration>,
     /// Since when it has put something off.
     put_off_at: Option<Duration>,
+    /// When it was last queued.
+    queued_at: Duration,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -83,9 +91,48 @@ pub struct Queue {
     restless: usize,
     /// What the world has reached.
     revision: u64,
+    /// The controllers whose keys are urgent.
+    urgent: BTreeSet<usize>,
+    /// Keys that are not to be planned before this time; few.
+    rests: BTreeMap<TaskKey, Duration>,
+    /// The time, as it was last told.
+    now: Duration,
 }
 
 impl Queue {
+    /// One in which the keys of these controllers are urgent.
+    pub fn with_urgent(controllers: impl IntoIterator<Item = usize>) -> Self {
+        Self { urgent: controllers.into_iter().collect(), ..Self::default() }
+    }
+
+    /// It is this time: what is asked for from now on has waited since. So has what was before anybody said the time.
+    pub fn set_time(&mut self, now: Duration) {
+        if self.now.is_zero() && !now.is_zero() {
+            self.tasks.values_mut().for_each(|task| task.queued_at = now);
+        }
+        self.now = now;
+        self.rests.retain(|_, until| *until > now);
+    }
+
+    /// The key is not planned again for so long, whatever asks for it.
+    pub fn rest(&mut self, task: &TaskKey, span: Duration) {
+        self.rests.insert(task.clone(), self.now.saturating_add(span));
+    }
+
+    /// How many keys wait for nothing but their turn.
+    #[must_use]
+    pub fn queued(&self) -> usize {
+        self.queued.len()
+    }
+
+    /// For how long the oldest of them has.
+    #[must_use]
+    pub fn longest_wait(&self) -> Duration {
+        let firsts = [0, BEHIND_URGENT].map(|from| self.queued.range(from..).next());
+        let firsts = firsts.into_iter().flatten().filter_map(|(_, task)| self.tasks.get(task));
+        firsts.map(|task| self.now.saturating_sub(task.queued_at)).max().unwrap_or_default()
+    }
+
     /// Something has changed for this key.
     pub fn ask(&mut self, task: TaskKey) {
         let entry = self.tasks.entry(task.clone()).or_default();
@@ -135,6 +182,11 @@ impl Queue {
     /// The next key to plan. It runs until [`Queue::done`], [`Queue::failed`] or [`Queue::put_off`].
     pub fn start(&mut self, family_of: impl Fn(&TaskKey) -> ObjectKey) -> Option<TaskKey> {
         while let Some((place, task)) = self.queued.pop_first() {
+            if let Some(&until) = self.rests.get(&task) {
+                self.enter(&task, State::Delayed);
+                self.set_timer(&task, until);
+                continue;
+            }
             let name = family_of(&task);
             let family = self.families.entry(name.clone()).or_default();
             if family.running || family.barrier > self.revision {
@@ -251,7 +303,11 @@ impl Queue {
 
     fn enqueue(&mut self, task: TaskKey) {
         self.last_place += 1;
-        let place = self.last_place;
+        let goes_first = self.queued.len() >= LONG && self.urgent.contains(&task.controller);
+        let place = self.last_place + if goes_first { 0 } else { BEHIND_URGENT };
+        if let Some(entry) = self.tasks.get_mut(&task) {
+            entry.queued_at = self.now;
+        }
         self.enter(&task, State::Queued { place });
         self.queued.insert(place, task);
     }

@@ -11,6 +11,8 @@ use crate::controller::Controller;
 use crate::plan::Plan;
 use crate::world::{Change, ObjectEvent, World};
 
+mod overload;
+
 /// Wants each node's annotation `count` one higher, as long as it is below 3. All nodes are one family.
 struct Counter;
 

@@ -129,7 +129,7 @@ mod tests {
         let key = Arc::new(ObjectKey::new(resources::PODS, "default", "web-0"));
         let json =
             br#"{"metadata": {"uid": "u"}, "spec": {"nodeName": "n1", "hostname": "web-0"}}"#;
-        let pod = Pod::decode(&key, 1, json, &mut Shared::default()).expect("a pod");
+        let pod = Pod::decode(&key, 1, &json[..].into(), &mut Shared::default()).expect("a pod");
         let service = Service::default();
         let backend = Backend::new(&service, &pod, "10.0.0.7", None);
         let endpoint = backend.endpoint();

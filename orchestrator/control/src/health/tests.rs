@@ -128,7 +128,7 @@ impl Room {
         for name in self.health.look(ms(self.now)) {
             let life = self.life(&name);
             let before = self.lives.insert(name.clone(), life).unwrap_or(Life::Alive);
-            self.falls += usize::from(life == Life::Dead && before != Life::Returning);
+            self.falls += usize::from(life == Life::Dead && before < Life::Dead);
             if before != life {
                 self.log.push((self.now, name, life));
             }

@@ -29,6 +29,9 @@ pub struct Timings {
     /// A leader whose look is later than this was itself stopped, and what it did not hear meanwhile says nothing. Shorter than
     /// [`Timings::quiet`], so that its own pause alone never makes anybody silent; longer than a busy machine's scheduling takes.
     pub stall: Duration,
+    /// A node that has been dead for this long loses its pods whose volumes are replicated. One that is only cut off kills them when it has
+    /// not heard the voters for a [`Timings::silence`], about when it is taken for dead; this is its time for that, also on a busy machine.
+    pub given_up: Duration,
     /// A node that was dead must be heard for this long before pods come to it again: it has finished what it had to
     /// end by then, and one beat that slipped through is no return.
     pub probation: Duration,
@@ -51,6 +54,7 @@ impl Default for Timings {
             quiet: Duration::from_millis(1_750),
             look: Duration::from_millis(250),
             stall: Duration::from_secs(1),
+            given_up: Duration::from_secs(3),
             probation: Duration::from_secs(2),
             probation_max: Duration::from_secs(120),
             flap_memory: Duration::from_secs(600),
@@ -71,6 +75,7 @@ impl Timings {
             quiet: self.quiet * factor,
             look: self.look * factor,
             stall: self.stall * factor,
+            given_up: self.given_up * factor,
             probation: self.probation * factor,
             probation_max: self.probation_max,
             flap_memory: self.flap_memory,

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use podium_pod::resources::{Needs, Resources, Role, host_port, reserved};
 use podium_types::canonical::pick;
@@ -29,10 +30,10 @@ impl Pod {
     pub(crate) fn decode(
         key: &Arc<ObjectKey>,
         revision: u64,
-        json: &[u8],
+        stored: &Bytes,
         shared: &mut Shared,
     ) -> Result<Self, serde_json::Error> {
-        let json = str::from_utf8(json).map_err(serde_json::Error::custom)?;
+        let json = str::from_utf8(stored).map_err(serde_json::Error::custom)?;
         let text: Text = serde_json::from_str(json)?;
         let [spec_text, status_text] =
             pick(json, ["spec", "status"]).map(Option::unwrap_or_default);
@@ -45,8 +46,8 @@ impl Pod {
             controller: controller.unwrap_or_default(),
             labels: Arc::clone(&metadata.labels),
         };
-        let conditions = pick(status_text, ["conditions"])[0].unwrap_or("[]");
-        let parsed: Vec<Condition<'_>> = serde_json::from_str(conditions)?;
+        let conditions = pick(status_text, ["conditions"])[0];
+        let parsed: Vec<Condition<'_>> = serde_json::from_str(conditions.unwrap_or("[]"))?;
         let is_infeasible = parsed
             .iter()
             .any(|it| it.kind == RESIZE_PENDING && it.reason.as_deref() == Some(INFEASIBLE));
@@ -72,7 +73,7 @@ impl Pod {
                 hostname: spec.hostname,
                 subdomain: spec.subdomain,
             },
-            conditions: conditions.into(),
+            conditions: stored.slice_ref(conditions.unwrap_or_default().as_bytes()),
             metadata,
         })
     }

@@ -95,7 +95,7 @@ pub struct Port {
 /// API's types have an order of neither kind.
 #[derive(Debug, Clone, Default)]
 pub struct Verbatim<T> {
-    text: Box<str>,
+    text: Option<Box<str>>,
     value: T,
 }
 
@@ -103,9 +103,9 @@ impl<T: Default + DeserializeOwned> Verbatim<T> {
     /// Absent and null are the default.
     pub(super) fn read(text: Option<&str>) -> Result<Self, serde_json::Error> {
         let Some(text) = text else {
-            return Ok(Self { text: Box::default(), value: T::default() });
+            return Ok(Self { text: None, value: T::default() });
         };
-        Ok(Self { text: text.into(), value: serde_json::from_str(text)? })
+        Ok(Self { text: Some(text.into()), value: serde_json::from_str(text)? })
     }
 }
 

@@ -3,6 +3,7 @@
 //! They stand in the order of their names, so that of two equally good ones the same is chosen wherever this is decided. The world's books
 //! are read where they are; only those of nodes that get a pod are copied.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use super::shares::Shares;
 use super::volumes::Promises;
 use crate::bugs::{self, Bug};
 use crate::pod::{Likeness, Pod};
-use crate::world::{NodeBook, Tally, World};
+use crate::world::{NodeBook, NodeId, Tally, World};
 
 /// One node.
 #[derive(Clone)]
@@ -53,23 +54,26 @@ pub(super) struct Candidates<'a> {
     pub(super) world: &'a World,
     pub(super) nodes: Vec<Candidate<'a>>,
     /// Where each node of the world's books stands in `nodes`.
-    places: Vec<Option<usize>>,
+    places: Vec<Option<u32>>,
     /// How many pods of each likeness this pass has placed, by the places of their nodes.
     placed: BTreeMap<Arc<Likeness>, BTreeMap<usize, usize>>,
     /// The same pods one by one, each with the place of its node.
     pub(super) arrivals: Vec<(&'a Pod, usize)>,
     pub(super) shares: Shares<'a>,
     pub(super) promises: Promises<'a>,
+    /// How many nodes and pods have been looked at: the work of the pass.
+    asked: Cell<usize>,
 }
 
 impl<'a> Candidates<'a> {
     pub(super) fn new(world: &'a World) -> Self {
         let mut nodes = Vec::with_capacity(world.nodes().len());
         let mut places = vec![None; world.nodes().len()];
+        let forgets = bugs::active(Bug::ForgetTerminatingPods);
         for (id, book) in world.nodes().all() {
-            places[id.index()] = Some(nodes.len());
+            places[id.index()] = u32::try_from(nodes.len()).ok();
             let mut candidate = Candidate { book, usage: None };
-            if bugs::active(Bug::ForgetTerminatingPods) {
+            if forgets {
                 let going = book.pods().filter(|pod| pod.terminating() && !pod.finished());
                 going.for_each(|pod| candidate.usage_mut().release(&pod.spec.needs));
             }
@@ -83,6 +87,7 @@ impl<'a> Candidates<'a> {
             arrivals: Vec::new(),
             shares: Shares::new(world),
             promises: Promises::default(),
+            asked: Cell::new(0),
         }
     }
 
@@ -98,7 +103,22 @@ impl<'a> Candidates<'a> {
 
     /// The place of a node.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.places[self.world.nodes().id(name)?.index()]
+        self.place_of(self.world.nodes().id(name)?)
+    }
+
+    /// The same by its book.
+    pub(super) fn place_of(&self, id: NodeId) -> Option<usize> {
+        self.places[id.index()].map(|place| place as usize)
+    }
+
+    /// So many more have been looked at.
+    pub(super) fn count(&self, asked: usize) {
+        self.asked.set(self.asked.get() + asked);
+    }
+
+    /// How many have been.
+    pub(super) fn asked(&self) -> usize {
+        self.asked.get()
     }
 
     /// Where the pods of these tallies are, and how many in each place.
@@ -107,7 +127,7 @@ impl<'a> Candidates<'a> {
         tallies: impl Iterator<Item = &'t Tally>,
     ) -> impl Iterator<Item = (usize, usize)> {
         let nodes = tallies.flat_map(Tally::nodes);
-        nodes.filter_map(|(id, pods)| Some((self.places[id.index()]?, pods)))
+        nodes.filter_map(|(id, pods)| Some((self.place_of(id)?, pods)))
     }
 
     /// The same for the pods that this pass has placed.

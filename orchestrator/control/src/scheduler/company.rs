@@ -45,10 +45,15 @@ enum Force {
 impl<'a> Company<'a> {
     pub(super) fn new(candidates: &Candidates<'a>, likeness: &'a Likeness, spec: &'a Spec) -> Self {
         let world = candidates.world;
-        let bonds = terms(spec).map(|(term, force)| Bond::new(world, likeness, term, force));
+        let bonds = terms(spec).map(|(term, force)| Bond::new(candidates, likeness, term, force));
         let mut company = Self { world, likeness, bonds: bonds.collect(), banned: BTreeMap::new() };
-        for pod in world.nodes().shunning() {
-            home(world, pod).into_iter().for_each(|book| company.heed(pod, book));
+        for (theirs, spec, pods) in world.nodes().shunning() {
+            if spec.shuns().iter().any(|term| means(world, theirs, term, likeness)) {
+                for pod in pods {
+                    candidates.count(1);
+                    home(world, pod).into_iter().for_each(|book| company.heed(pod, book));
+                }
+            }
         }
         for (pod, node) in &candidates.arrivals {
             company.arrived(pod, candidates.nodes[*node].book);
@@ -118,13 +123,21 @@ impl<'a> Company<'a> {
 }
 
 impl<'a> Bond<'a> {
-    fn new(world: &'a World, of: &Likeness, term: &'a PodAffinityTerm, force: Force) -> Self {
+    fn new(
+        candidates: &Candidates<'a>,
+        of: &Likeness,
+        term: &'a PodAffinityTerm,
+        force: Force,
+    ) -> Self {
+        let world = candidates.world;
         let means_itself = means(world, of, term, of);
         let mut bond = Self { term, force, pods: BTreeMap::new(), means_itself };
         let namespaces = world.all::<Namespace>().map(|(key, _)| &key.name);
         let namespaces = namespaces.filter(|name| reaches(world, of, term, name));
-        let tallies = namespaces.flat_map(|name| world.tallies(name));
+        let labels = term.label_selector.as_ref().and_then(|it| it.match_labels.as_ref());
+        let tallies = namespaces.flat_map(|name| world.tallies_with(name, labels));
         for (_, tally) in tallies.filter(|(other, _)| means(world, of, term, other)) {
+            candidates.count(tally.active);
             tally.pods().filter_map(|pod| home(world, pod)).for_each(|book| bond.count(book));
         }
         bond

@@ -18,6 +18,9 @@ use podium_pod::resources::Needs;
 /// For people; as many nodes have it as it counts.
 pub(super) type Reason = Cow<'static, str>;
 
+/// Of nodes that a pod does not ask for.
+pub(super) const UNWANTED: &str = "node(s) didn't match Pod's node affinity/selector";
+
 /// Why a node is out for a pod, whatever else runs there; `None` if it is not.
 pub(super) fn by_node(spec: &Spec, book: &NodeBook) -> Option<Reason> {
     let Some(node) = &book.node else { return Some("node(s) were not ready".into()) };
@@ -25,8 +28,13 @@ pub(super) fn by_node(spec: &Spec, book: &NodeBook) -> Option<Reason> {
     let by_state = if book.open { None } else { by_state(&spec.tolerations, node) };
     by_state.or_else(|| {
         let wanted = selector::wants(spec, node);
-        (!wanted).then(|| "node(s) didn't match Pod's node affinity/selector".into())
+        (!wanted).then(|| UNWANTED.into())
     })
+}
+
+/// Whether nothing about a node itself keeps a pod off it.
+pub(crate) fn admits(spec: &Spec, book: &NodeBook) -> bool {
+    by_node(spec, book).is_none()
 }
 
 fn by_state(tolerations: &[Toleration], node: &Node) -> Option<Reason> {
@@ -44,23 +52,32 @@ fn by_state(tolerations: &[Toleration], node: &Node) -> Option<Reason> {
     unready.then(|| "node(s) were not ready".into())
 }
 
-/// Why a pod does not fit beside what is on the node; empty if it does.
-pub(super) fn by_room(candidate: &Candidate<'_>, needs: &Needs) -> Vec<Reason> {
-    if candidate.port_taken(needs) {
-        return vec!["node(s) didn't have free ports for the requested pod ports".into()];
+/// What a pod needs of a node, with the words for each lack of it: they are made once, and thousands of nodes are asked.
+pub(super) struct Wants<'a> {
+    needs: &'a Needs,
+    amounts: Vec<(&'a str, i64, String)>,
+}
+
+impl<'a> Wants<'a> {
+    pub(super) fn of(needs: &'a Needs) -> Self {
+        let worded = |(resource, amount)| (resource, amount, format!("Insufficient {resource}"));
+        Self { needs, amounts: needs.requests.iter().map(worded).collect() }
     }
-    let (usage, offered) = (candidate.usage(), &candidate.book.allocatable);
-    let mut reasons = Vec::new();
-    if i64::try_from(usage.pods).unwrap_or(i64::MAX) >= offered.pods() {
-        reasons.push("Too many pods".into());
+
+    /// Why the pod does not fit beside what is on the node; nothing if it does.
+    pub(super) fn unmet<'s>(&'s self, node: &'s Candidate<'_>) -> impl Iterator<Item = &'s str> {
+        let (usage, offered) = (node.usage(), &node.book.allocatable);
+        let is_full = i64::try_from(usage.pods).unwrap_or(i64::MAX) >= offered.pods();
+        let short = self.amounts.iter().filter(move |(resource, amount, _)| {
+            *amount > offered.get(resource).saturating_sub(usage.requests.get(resource))
+        });
+        let by_room = is_full.then_some("Too many pods").into_iter();
+        let by_room = by_room.chain(short.map(|(.., why)| why.as_str()));
+        let lacks_port = node.port_taken(self.needs);
+        let by_port =
+            lacks_port.then_some("node(s) didn't have free ports for the requested pod ports");
+        by_port.into_iter().chain(by_room.filter(move |_| !lacks_port))
     }
-    for (resource, amount) in needs.requests.iter() {
-        let free = offered.get(resource).saturating_sub(usage.requests.get(resource));
-        if amount > free {
-            reasons.push(format!("Insufficient {resource}").into());
-        }
-    }
-    reasons
 }
 
 /// How many taints of a node ask pods like this to stay away if they can.

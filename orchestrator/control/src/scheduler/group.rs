@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use podium_pod::resources::Needs;
@@ -16,7 +17,7 @@ use super::profile::Profile;
 use super::shortlist::Shortlist;
 use super::spread::{self, Spread, Standing};
 use super::volumes::Volumes;
-use super::{score, verdict};
+use super::{sample, score, verdict};
 use crate::pod::{Likeness, Pod, Spec};
 
 /// For fewer pods than this it is not worth while to put the candidates in order.
@@ -31,7 +32,11 @@ pub(super) struct Group<'a> {
     spreads: Vec<Spread>,
     company: Company<'a>,
     pub(super) volumes: Volumes<'a>,
+    /// The candidates that may do at all: one, or all of them.
+    pub(super) among: Range<usize>,
     shortlist: Option<Shortlist>,
+    /// Whether the shortlist is of a sample.
+    is_sampled: bool,
 }
 
 impl<'a> Group<'a> {
@@ -41,7 +46,8 @@ impl<'a> Group<'a> {
         spec: &'a Arc<Spec>,
     ) -> Self {
         let profile = Profile::of(candidates.world, spec).unwrap_or_default();
-        let spreads = spread::of(candidates, likeness, spec, profile.packs);
+        let only = sample::only(candidates, spec);
+        let spreads = spread::of(candidates, likeness, spec, !profile.packs && only.is_none());
         let company = Company::new(candidates, likeness, spec);
         let volumes = Volumes::new(candidates.world, &likeness.namespace, spec);
         Self {
@@ -51,7 +57,9 @@ impl<'a> Group<'a> {
             spreads,
             company,
             volumes,
+            among: only.map_or(0..candidates.nodes.len(), |node| node..node + 1),
             shortlist: None,
+            is_sampled: false,
         }
     }
 
@@ -63,22 +71,52 @@ impl<'a> Group<'a> {
             return in_turn.find(|node| self.score(candidates, *node).is_some());
         }
         // On a shortlist, no candidate may get better.
-        if self.company.attracts() || self.profile.packs || (left < FEW && self.shortlist.is_none())
-        {
+        if self.company.attracts() || self.profile.packs || self.among.len() == 1 {
             return self.scan(candidates);
         }
-        let mut shortlist =
-            self.shortlist.take().unwrap_or_else(|| Shortlist::new(self, candidates));
+        if self.shortlist.is_none()
+            && let Some(size) = sample::size(candidates, left).filter(|_| !self.has_favourites())
+        {
+            let sample = Shortlist::new(self, candidates, sample::order(candidates), size);
+            // To find none, all were asked.
+            if sample.is_empty() {
+                return None;
+            }
+            (self.shortlist, self.is_sampled) = (Some(sample), true);
+        }
+        if self.is_sampled {
+            if let Some(best) = self.best_listed(candidates) {
+                return Some(best);
+            }
+            (self.shortlist, self.is_sampled) = (None, false);
+        }
+        if self.shortlist.is_none() {
+            if left < FEW {
+                return self.scan(candidates);
+            }
+            self.shortlist = Some(Shortlist::new(self, candidates, self.among.clone(), usize::MAX));
+        }
+        self.best_listed(candidates)
+    }
+
+    fn best_listed(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
+        let mut shortlist = self.shortlist.take()?;
         let best = shortlist.best(self, candidates);
         self.shortlist = Some(shortlist);
         best
+    }
+
+    /// Whether the pods say which nodes they like best: those may be few, and in no sample.
+    fn has_favourites(&self) -> bool {
+        let affinity = self.spec.affinity.node_affinity.as_ref();
+        affinity.is_some_and(|it| it.preferred_during_scheduling_ignored_during_execution.is_some())
     }
 
     /// The same by asking all of them.
     pub(super) fn scan(&self, candidates: &Candidates<'_>) -> Option<usize> {
         let mut best: Option<(i64, usize)> = None;
         let mut standings = Vec::new();
-        for node in 0..candidates.nodes.len() {
+        for node in self.among.clone() {
             let Some(worth) = self.worth(candidates, node) else { continue };
             // Of equally good ones the first is chosen: most others could not be better wherever they stand.
             let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
@@ -104,6 +142,7 @@ impl<'a> Group<'a> {
 
     /// What a candidate is worth by itself; `None` if the pod cannot be there.
     pub(super) fn worth(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
+        candidates.count(1);
         let candidate = &candidates.nodes[node];
         let fits = candidate.fits(&self.needs)
             && filter::by_node(self.spec, candidate.book).is_none()
@@ -180,17 +219,28 @@ impl<'a> Group<'a> {
     /// What speaks against candidates, and against how many.
     pub(super) fn reasons(&self, candidates: &Candidates<'_>) -> BTreeMap<Reason, usize> {
         let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
-        for (node, candidate) in candidates.nodes.iter().enumerate() {
+        candidates.count(self.among.len());
+        let others = candidates.nodes.len() - self.among.len();
+        reasons.extend((others > 0).then(|| (filter::UNWANTED.into(), others)));
+        let mut note = |why: &str| match reasons.get_mut(why) {
+            Some(nodes) => *nodes += 1,
+            None => drop(reasons.insert(why.to_owned().into(), 1)),
+        };
+        let wants = filter::Wants::of(&self.needs);
+        for node in self.among.clone() {
+            let candidate = &candidates.nodes[node];
             let by_node = filter::by_node(self.spec, candidate.book);
             let by_volumes = || self.volumes.objection(candidates, node).map(Reason::from);
-            let mut why: Vec<Reason> = by_node.or_else(by_volumes).into_iter().collect();
-            if why.is_empty() {
-                why = filter::by_room(candidate, &self.needs);
+            if let Some(why) = by_node.or_else(by_volumes) {
+                note(&why);
+                continue;
             }
-            if why.is_empty() {
-                why.extend(self.by_neighbours(candidates, node).map(Reason::from));
+            let mut by_room = wants.unmet(candidate).peekable();
+            if by_room.peek().is_some() {
+                by_room.for_each(&mut note);
+            } else if let Some(why) = self.by_neighbours(candidates, node) {
+                note(why);
             }
-            why.into_iter().for_each(|why| *reasons.entry(why).or_default() += 1);
         }
         reasons
     }

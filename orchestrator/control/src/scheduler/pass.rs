@@ -32,8 +32,9 @@ use cases::Docket;
 /// about. What is left comes next: each of these writes brings on another pass.
 const BATCH: usize = 1000;
 
-/// The most nodes asked in one pass, that of each group of pods counted, once it has come to anything: some milliseconds of work. What is
-/// left comes next, too.
+/// The most nodes and pods looked at in one pass, once it has come to anything: some milliseconds of work. What is
+/// left comes next, too. What is spent on pods that stay as they are does not count, or they would leave each pass one pod to place; a
+/// pass that has spent more on them may spend as much on the others.
 const MOST_ASKED: usize = 100_000;
 
 /// When a pod's turn comes: the most important first, then that of the tenant with the smallest share, then the oldest.
@@ -48,8 +49,8 @@ pub(super) fn plan(world: &World, now: Now) -> Plan {
         refusals: BTreeMap::new(),
         preemption: Preemption::default(),
         docket: Docket::default(),
-        asked: 0,
         placed: Vec::new(),
+        told: 0,
         plan: Plan::nothing(),
     };
     pass.follow_cases();
@@ -59,10 +60,11 @@ pub(super) fn plan(world: &World, now: Now) -> Plan {
     let mut turns: BinaryHeap<Reverse<(Turn<'_>, usize)>> = turns
         .filter_map(|(index, queue)| Some(Reverse((queue.turn(&pass.candidates.shares)?, index))))
         .collect();
+    let mut in_vain = 0;
     while let Some(Reverse((turn, index))) = turns.pop() {
-        let done = pass.placed.len() + pass.plan.steps.len();
-        let is_dear = pass.asked >= MOST_ASKED && !pass.groups.contains_key(&index);
-        if done >= BATCH || (done > 0 && (is_dear || pass.preemption.is_spent())) {
+        let (done, asked) = (pass.done(), pass.candidates.asked());
+        let is_dear = asked - in_vain >= MOST_ASKED.max(in_vain);
+        if done - pass.told >= BATCH || (done > 0 && (is_dear || pass.preemption.is_spent())) {
             break;
         }
         let queue = &mut queues[index];
@@ -74,6 +76,9 @@ pub(super) fn plan(world: &World, now: Now) -> Plan {
             turns.push(Reverse((turn, index)));
         } else {
             pass.groups.remove(&index);
+            if pass.done() == done {
+                in_vain += pass.candidates.asked() - asked;
+            }
         }
     }
     pass.try_again();
@@ -119,14 +124,19 @@ struct Pass<'a> {
     refusals: BTreeMap<&'a Arc<Spec>, Refusal>,
     preemption: Preemption<'a>,
     docket: Docket<'a>,
-    /// How many nodes have been asked.
-    asked: usize,
     /// Each pod, and the place of its node.
     placed: Vec<(&'a Arc<Pod>, usize)>,
+    /// How many steps of the plan only tell a pod why not. They keep no other from being placed.
+    told: usize,
     plan: Plan,
 }
 
 impl<'a> Pass<'a> {
+    /// How much it has come to.
+    fn done(&self) -> usize {
+        self.placed.len() + self.plan.steps.len()
+    }
+
     /// Places the next pod of a line, or makes room for it; or says to all of them why not, and gives that nobody is left.
     fn take(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
         if queue.spec.gated {
@@ -147,10 +157,10 @@ impl<'a> Pass<'a> {
             return false;
         }
         let candidates = &self.candidates;
-        let group = self.groups.entry(index).or_insert_with(|| {
-            self.asked += candidates.nodes.len();
-            Group::new(candidates, queue.likeness, queue.spec)
-        });
+        let group = self
+            .groups
+            .entry(index)
+            .or_insert_with(|| Group::new(candidates, queue.likeness, queue.spec));
         if queue.lane.is_none()
             && let Some(node) = group.choose(candidates, queue.left)
         {
@@ -247,7 +257,7 @@ impl<'a> Pass<'a> {
 
     /// Tells each pod that is left of a line, once for each new message; what does not fit into this pass, in the next.
     fn refuse(&mut self, queue: &mut Queue<'a>, refusal: &Refusal) {
-        if queue.line.knows(refusal) {
+        if self.told >= BATCH || queue.line.knows(refusal) {
             return;
         }
         for (_, pod) in queue.pods.by_ref() {
@@ -260,7 +270,8 @@ impl<'a> Pass<'a> {
                 }
                 Some(_) | None => drop(self.plan.push(step)),
             }
-            if self.plan.steps.len() >= BATCH {
+            self.told += 1;
+            if self.told >= BATCH {
                 return;
             }
         }

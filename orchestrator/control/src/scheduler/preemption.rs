@@ -69,8 +69,9 @@ impl<'a> Preemption<'a> {
         let harm = |room: &Room<'_>| {
             (room.victims.first().map(|it| standing(candidates, it)), room.victims.len())
         };
-        let nodes = if self.in_vain < MOST_IN_VAIN { candidates.nodes.len() } else { 0 };
-        let Some(mut room) = (0..nodes).filter_map(on).min_by_key(harm) else {
+        let nodes = if self.in_vain < MOST_IN_VAIN { group.among.clone() } else { 0..0 };
+        candidates.count(nodes.len());
+        let Some(mut room) = nodes.filter_map(on).min_by_key(harm) else {
             self.in_vain += 1;
             return None;
         };

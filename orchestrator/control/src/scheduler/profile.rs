@@ -27,7 +27,12 @@ pub(super) struct Profile<'a> {
 impl<'a> Profile<'a> {
     /// `None` if such pods are another scheduler's business.
     pub(super) fn of(world: &'a World, spec: &Spec) -> Option<Self> {
-        let name = if spec.scheduler.is_empty() { NAME } else { &spec.scheduler };
+        Self::named(world, &spec.scheduler)
+    }
+
+    /// The same by their `schedulerName`, which may be empty.
+    pub(super) fn named(world: &'a World, name: &str) -> Option<Self> {
+        let name = if name.is_empty() { NAME } else { name };
         let key = ObjectKey::new(SchedulerProfile::RESOURCE, "", name);
         let Some((object, profile)) = world.whole::<SchedulerProfile>(&key) else {
             let packs = name == PACKING;

@@ -34,8 +34,9 @@ impl<'a> Shares<'a> {
     pub(super) fn new(world: &'a World) -> Self {
         let weight =
             |it: &Namespace| annotation(&it.metadata, WEIGHT)?.parse().ok().filter(|it| *it > 0);
-        let mut waiting =
-            world.waiting().filter_map(|(it, ..)| world.named::<Namespace>("", &it.namespace));
+        let mut waiting: Vec<&str> = world.waiting().map(|(it, ..)| &*it.namespace).collect();
+        waiting.dedup();
+        let mut waiting = waiting.into_iter().filter_map(|name| world.named::<Namespace>("", name));
         let mut shares = Self::default();
         if !waiting.any(|namespace| weight(namespace).is_some()) {
             return shares;

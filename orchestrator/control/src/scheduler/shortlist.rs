@@ -6,7 +6,7 @@
 //!
 //! Nobody is told when a candidate changes. Within one pass worth and standing only fall, so what is written here is never too low: the
 //! best is looked at once more when its turn comes, and goes where it belongs if it has changed. What is found is therefore
-//! exactly what a scan finds.
+//! exactly what a scan of the same candidates finds.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -22,16 +22,26 @@ type Entry = (i64, Reverse<usize>);
 pub(super) struct Shortlist(BTreeMap<Vec<Standing>, BinaryHeap<Entry>>);
 
 impl Shortlist {
-    pub(super) fn new(group: &Group<'_>, candidates: &Candidates<'_>) -> Self {
+    /// Of the first so many of these nodes that can take a pod.
+    pub(super) fn new(
+        group: &Group<'_>,
+        candidates: &Candidates<'_>,
+        nodes: impl Iterator<Item = usize>,
+        most: usize,
+    ) -> Self {
         let mut shortlist = Self(BTreeMap::new());
         let mut standings = Vec::new();
-        for node in 0..candidates.nodes.len() {
-            if let Some(worth) = group.worth(candidates, node) {
-                group.look(candidates, node, &mut standings);
-                shortlist.insert(&standings, (worth, Reverse(node)));
-            }
+        let fitting = nodes.filter_map(|node| Some((node, group.worth(candidates, node)?)));
+        for (node, worth) in fitting.take(most) {
+            group.look(candidates, node, &mut standings);
+            shortlist.insert(&standings, (worth, Reverse(node)));
         }
         shortlist
+    }
+
+    /// Whether no candidate is on it.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     fn insert(&mut self, standings: &[Standing], entry: Entry) {

@@ -69,21 +69,16 @@ pub(super) enum Standing {
     With(usize),
 }
 
-/// One domain.
-#[derive(Debug, Clone, Copy, Default)]
-struct Crowd {
-    nodes: usize,
-    pods: usize,
-}
-
 /// The like pods of each domain.
 pub(super) struct Spread {
     like: Like,
     topology: Topology,
     /// Which candidates are not counted; empty if all are.
     uncounted: Vec<bool>,
-    /// By domain; those without nodes are none.
-    crowds: Vec<Crowd>,
+    /// By domain, how many nodes are counted in it; empty where the world's books say so.
+    nodes: Vec<u32>,
+    /// By domain, its like pods.
+    pods: Vec<u32>,
     /// How many domains have so many like pods.
     sizes: BTreeMap<usize, usize>,
     /// The most a domain may be ahead of the emptiest; `None` if this is only a wish.
@@ -93,15 +88,15 @@ pub(super) struct Spread {
     counts_itself: bool,
 }
 
-/// The spreads that a pod asks for, or those of its workload.
+/// The spreads that a pod asks for, or, if it is `spread_anyway`, those of its workload.
 pub(super) fn of(
     candidates: &Candidates<'_>,
     likeness: &Arc<Likeness>,
     spec: &Spec,
-    packs: bool,
+    spread_anyway: bool,
 ) -> Vec<Spread> {
     if spec.spread.is_empty() {
-        if likeness.controller().is_none() || packs {
+        if likeness.controller().is_none() || !spread_anyway {
             return Vec::new();
         }
         let by = |place| Spread {
@@ -184,7 +179,8 @@ impl Spread {
             like,
             topology,
             uncounted: Vec::new(),
-            crowds: Vec::new(),
+            nodes: Vec::new(),
+            pods: Vec::new(),
             sizes: BTreeMap::new(),
             max_skew: None,
             min_domains: 0,
@@ -195,15 +191,11 @@ impl Spread {
     /// With the domains that there are and the like pods in them, those of this pass too.
     fn counted(mut self, candidates: &Candidates<'_>) -> Self {
         let most = match &self.topology {
-            Topology::Known(place) => candidates.world.nodes().places()[*place],
+            Topology::Known(place) => candidates.world.nodes().places()[*place].end(),
             Topology::Label(domains) => domains.len(),
         };
-        self.crowds = vec![Crowd::default(); most];
-        for node in 0..candidates.nodes.len() {
-            if let Some(domain) = self.domain(candidates, node) {
-                self.crowds[domain.index()].nodes += 1;
-            }
-        }
+        self.pods = vec![0; most];
+        let domains = self.count_nodes(candidates);
         let like = |likeness: &Likeness| self.like.includes(likeness);
         let world = candidates.world;
         let mut pods: Vec<(usize, usize)> = candidates.placed(like).collect();
@@ -212,20 +204,50 @@ impl Spread {
                 let tallies = world.tallies_of(&likeness.namespace, &likeness.controller);
                 pods.extend(candidates.whereabouts(tallies.map(|(_, tally)| tally)));
             }
-            Like::Selected { namespace, .. } => {
-                let tallies = world.tallies(namespace).filter(|(likeness, _)| like(likeness));
+            Like::Selected { namespace, selector } => {
+                let tallies = world.tallies_with(namespace, selector.match_labels.as_ref());
+                let tallies = tallies.filter(|(likeness, _)| like(likeness));
                 pods.extend(candidates.whereabouts(tallies.map(|(_, tally)| tally)));
             }
         }
+        candidates.count(pods.len());
+        let mut peopled = Vec::new();
         for (node, pods) in pods {
-            if let Some(domain) = self.domain(candidates, node) {
-                self.crowds[domain.index()].pods += pods;
-            }
+            let Some(domain) = self.domain(candidates, node) else { continue };
+            let there = &mut self.pods[domain.index()];
+            peopled.extend((*there == 0).then_some(domain));
+            *there += pods as u32;
         }
-        for crowd in self.crowds.iter().filter(|crowd| crowd.nodes > 0) {
-            *self.sizes.entry(crowd.pods).or_default() += 1;
+        self.sizes.extend(Some((0, domains - peopled.len())).filter(|(_, empty)| *empty > 0));
+        for domain in peopled {
+            *self.sizes.entry(self.pods[domain.index()] as usize).or_default() += 1;
         }
         self
+    }
+
+    /// Counts the nodes of each domain, unless the books have that; gives how many domains have any.
+    fn count_nodes(&mut self, candidates: &Candidates<'_>) -> usize {
+        if let Topology::Known(place) = self.topology
+            && self.uncounted.is_empty()
+        {
+            return candidates.world.nodes().places()[place].count();
+        }
+        candidates.count(candidates.nodes.len());
+        let mut nodes = vec![0; self.pods.len()];
+        for domain in (0..candidates.nodes.len()).filter_map(|node| self.domain(candidates, node)) {
+            nodes[domain.index()] += 1;
+        }
+        self.nodes = nodes;
+        self.nodes.iter().filter(|nodes| **nodes > 0).count()
+    }
+
+    fn nodes_in(&self, candidates: &Candidates<'_>, domain: Domain) -> usize {
+        match self.topology {
+            Topology::Known(place) if self.nodes.is_empty() => {
+                candidates.world.nodes().places()[place].nodes(domain)
+            }
+            Topology::Known(_) | Topology::Label(_) => self.nodes[domain.index()] as usize,
+        }
     }
 
     fn label(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
@@ -243,8 +265,8 @@ impl Spread {
     /// Where a candidate stands now.
     pub(super) fn standing(&self, candidates: &Candidates<'_>, node: usize) -> Standing {
         match self.domain(candidates, node) {
-            Some(domain) if self.crowds[domain.index()].nodes > MANY => Standing::In(domain),
-            Some(domain) => Standing::With(self.crowds[domain.index()].pods),
+            Some(domain) if self.nodes_in(candidates, domain) > MANY => Standing::In(domain),
+            Some(domain) => Standing::With(self.pods[domain.index()] as usize),
             None if self.label(candidates, node).is_none() => Standing::Unlabelled,
             None => Standing::Uncounted,
         }
@@ -256,21 +278,21 @@ impl Spread {
             return;
         }
         let Some(domain) = self.domain(candidates, node) else { return };
-        let pods = &mut self.crowds[domain.index()].pods;
-        if let Some(domains) = self.sizes.get_mut(pods) {
+        let pods = self.pods[domain.index()] as usize;
+        if let Some(domains) = self.sizes.get_mut(&pods) {
             *domains -= 1;
             if *domains == 0 {
-                self.sizes.remove(pods);
+                self.sizes.remove(&pods);
             }
         }
-        *pods += 1;
-        *self.sizes.entry(*pods).or_default() += 1;
+        self.pods[domain.index()] += 1;
+        *self.sizes.entry(pods + 1).or_default() += 1;
     }
 
     fn like_pods(&self, standing: Standing) -> usize {
         match standing {
             Standing::Unlabelled | Standing::Uncounted => 0,
-            Standing::In(domain) => self.crowds[domain.index()].pods,
+            Standing::In(domain) => self.pods[domain.index()] as usize,
             Standing::With(pods) => pods,
         }
     }

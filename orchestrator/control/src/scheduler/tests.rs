@@ -1,7 +1,9 @@
-//! The shortlist against asking every node.
+//! The shortlist against asking every node, and how many are asked in a large cluster.
 
-use podium_types::ObjectKey;
+use std::time::Duration;
+
 use podium_types::kind::resources;
+use podium_types::{Now, ObjectKey, Step};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -84,6 +86,96 @@ impl Told {
         let object = pod(name, set, node, constraints);
         self.put(ObjectKey::new(resources::PODS, "default", name), &object);
     }
+}
+
+/// Of so many nodes with eight processors, each with a pod of the set `a` but the one that has just come.
+fn large(nodes: usize, new: usize) -> Told {
+    let mut told = Told(World::new(), 0);
+    for index in 0..nodes {
+        let (name, zone) = (format!("n{index:05}"), u8::try_from(3 * index / nodes).ok());
+        let machine = Machine { zone, rack: 0, cpu: 8, discourages: false, pods: 0 };
+        told.put(ObjectKey::new(resources::NODES, "", name.clone()), &node(&name, &machine));
+        if index != new {
+            told.pod(&format!("old-{name}"), "a", Some(&name), &json!([]));
+        }
+    }
+    told
+}
+
+/// The nodes that so many pods like this get, and how many nodes and pods were looked at for that.
+fn placed(told: &mut Told, pod: &Value, count: usize) -> (Vec<usize>, usize) {
+    told.put(ObjectKey::new(resources::PODS, "default", "next"), pod);
+    let pod = told.0.named::<Pod>("default", "next").expect("there");
+    let mut candidates = Candidates::new(&told.0);
+    let mut group = Group::new(&candidates, &pod.likeness, &pod.spec);
+    let mut nodes = Vec::new();
+    for left in (1..=count).rev() {
+        let Some(node) = group.choose(&candidates, left) else { break };
+        candidates.place(pod, node);
+        group.placed(&candidates, pod, node);
+        nodes.push(node);
+    }
+    (nodes, candidates.asked())
+}
+
+#[test]
+fn a_few_pods_cost_a_few_nodes_however_many_there_are_and_miss_none_that_alone_will_do() {
+    let (told, new) = (&mut large(3_000, 1_234), 1_234);
+    let (nodes, asked) = placed(told, &pod("next", "b", None, &json!([])), 9);
+    assert!(asked < 200, "{asked}");
+    assert!(nodes.contains(&new), "{nodes:?}");
+    let in_zone = |zone| nodes.iter().filter(|node| *node / 1_000 == zone).count();
+    assert_eq!([0, 1, 2].map(in_zone), [3; 3]);
+
+    let mut picky = pod("next", "b", None, &json!([]));
+    picky["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "n02999"});
+    assert_eq!(placed(told, &picky, 20).0, [2_999; 8], "as many as it takes");
+
+    let mut daemon = pod("next", "a", None, &json!([]));
+    let field = json!({"key": "metadata.name", "operator": "In", "values": ["n00077"]});
+    daemon["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+        json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
+    assert_eq!(placed(told, &daemon, 1), (vec![77], 1));
+
+    // The one hole in a spread is on a node that is among the fullest.
+    told.pod("other-1", "c", Some("n01234"), &json!([]));
+    told.pod("other-2", "c", Some("n01234"), &json!([]));
+    let spread = json!([{
+        "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule", "maxSkew": 1,
+        "labelSelector": {"matchLabels": {"set": "a"}},
+    }]);
+    assert_eq!(placed(told, &pod("next", "a", None, &spread), 1).0, [new]);
+}
+
+#[test]
+fn pods_that_fit_nowhere_do_not_starve_those_behind_them() {
+    let mut told = large(1_200, 0);
+    let put = |told: &mut Told, name: &str, pod: &Value| {
+        told.put(ObjectKey::new(resources::PODS, "default", name), pod);
+    };
+    let huge = |name: &str, cpu: usize| {
+        let mut huge = pod(name, "huge", None, &json!([]));
+        huge["spec"]["containers"][0]["resources"]["requests"]["cpu"] = json!(cpu.to_string());
+        huge
+    };
+    // Sixty kinds that know why not, and more of one kind than a pass tells.
+    for kind in 0..60 {
+        let name = format!("a{kind}");
+        let mut huge = huge(&name, 10 + kind);
+        let message = "0/1200 nodes are available: 1200 Insufficient cpu.";
+        huge["status"]["conditions"] = json!([
+            {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message},
+        ]);
+        put(&mut told, &name, &huge);
+    }
+    for name in (0..1_100).map(|number| format!("b{number}")) {
+        put(&mut told, &name, &huge(&name, 9));
+    }
+    (0..50).for_each(|number| told.pod(&format!("c{number}"), "b", None, &json!([])));
+    let now = Now { wall: jiff::Timestamp::UNIX_EPOCH, monotonic: Duration::ZERO };
+    let steps = super::pass::plan(&told.0, now).steps;
+    assert!(matches!(steps.last(), Some(Step::Bind { pods }) if pods.len() == 50));
+    assert_eq!(steps.len(), 1_001);
 }
 
 proptest! {

@@ -1,6 +1,7 @@
 //! What the claims of a pod mean for where it runs.
 //!
 //! A claim that has its volume keeps the pod to the nodes that reach it and, if it is for one writer, to the node of the pods that have it.
+//! A replicated volume is reached by the nodes whose copies are in sync.
 //! For a claim that waits for its first pod, the node is chosen together with the volume: a free one that the node reaches, or a
 //! new one that the provisioner is asked for by `selected-node`. The pod is bound when all its claims are; until then each pass finds
 //! the same node again, and keeps its room.
@@ -13,9 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::{Now, ObjectKey, Step};
 
 use super::candidates::Candidates;
+use crate::disks::replicated;
 use crate::object::View;
 use crate::pod::{ClaimUse, Pod, Spec};
 use crate::storage::{self, Claim, Driver, NodeDrivers, Volume};
@@ -59,6 +62,8 @@ struct Need<'a> {
     /// The nodes of other pods that have it, unless it may be on all.
     holders: BTreeSet<&'a str>,
     state: State<'a>,
+    /// If its volume is replicated.
+    copies: Option<&'a ReplicatedVolume>,
 }
 
 enum State<'a> {
@@ -88,6 +93,11 @@ impl<'a> Volumes<'a> {
             Ok(needs) => Self { obstacle: None, needs },
             Err(obstacle) => Self { obstacle: Some(obstacle), needs: Vec::new() },
         }
+    }
+
+    /// From now on it does not matter where replicated volumes have their copies.
+    pub(super) fn overlook_copies(&mut self) {
+        self.needs.iter_mut().for_each(|need| need.copies = None);
     }
 
     /// Whether all claims are bound.
@@ -123,7 +133,13 @@ impl<'a> Volumes<'a> {
         let (book, promises) = (candidates.nodes[place].book, &candidates.promises);
         let node: &Node = book.node.as_ref().ok_or("node(s) were not ready")?;
         let mut chosen: Vec<Choice<'a>> = Vec::new();
-        for Need { claim, holders, state } in &self.needs {
+        for Need { claim, holders, state, copies } in &self.needs {
+            // A node that has it open goes on from the other copies when its own fails.
+            if copies.is_some_and(|it| it.in_sync().all(|copy| copy.node_name != *book.name))
+                && !holders.contains(&*book.name)
+            {
+                return Err("node(s) had no copy of a replicated volume that is in sync");
+            }
             let placed = promises.used.get(&*claim.head.key);
             if claim.is_for_one_pod() && (placed.is_some() || !holders.is_empty()) {
                 return Err("node(s) cannot have a ReadWriteOncePod claim that another pod has");
@@ -248,13 +264,17 @@ fn need<'a>(world: &'a World, namespace: &str, wanted: &ClaimUse) -> Result<Need
             return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
         }
     };
+    let copies = volume.filter(|it| replicated::is_replicated(it));
+    let copies = copies
+        .map(|it| replicated::record_of(world, it).ok_or_else(|| said("has lost its volume")));
+    let copies = copies.transpose()?;
     if volume.is_some_and(|it| it.is_shared_by(claim)) {
-        return Ok(Need { claim, holders: BTreeSet::new(), state });
+        return Ok(Need { claim, holders: BTreeSet::new(), state, copies });
     }
     let is_on =
         |pod: &&Pod| !pod.finished() && !storage::is_off(world.node(&pod.node).map(|it| &**it));
     let holders = storage::users(world, claim).filter(is_on).map(|pod| &*pod.node).collect();
-    Ok(Need { claim, holders, state })
+    Ok(Need { claim, holders, state, copies })
 }
 
 /// The driver of a claim's volume, and what tells the volume from others; also before it is made.
@@ -270,6 +290,7 @@ pub(super) fn matters(world: &World, change: &Change) -> bool {
     let is_of_storage = change.sides().next().is_some_and(|object| match &object.view {
         View::Claim(_) | View::Volume(_) | View::Class(_) => true,
         View::Driver(_) | View::NodeDrivers(_) | View::Capacity(_) => true,
+        View::ReplicatedVolume(_) => replicated::sync_changed(change),
         View::Node(node) => storage::listed(node).next().is_some(),
         View::Pod(pod) => !pod.spec.claims.is_empty() && pod.terminating(),
         _ => false,

@@ -10,7 +10,8 @@
 //! take it away is refused.
 //!
 //! No time takes a volume from a silent node, which may still be writing. An administrator does, by deleting the Node or by the taint
-//! `node.kubernetes.io/out-of-service`.
+//! `node.kubernetes.io/out-of-service`. A replicated volume is the exception, since whoever opens it fences the one before: it leaves a
+//! node that is given up as soon as its pods have.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,7 @@ use serde_json::json;
 use super::{Attachment, Claim, Driver, Link, Volume, claims_of, is_off, listed, tell, users};
 use crate::bugs::{self, Bug};
 use crate::controller::Controller;
+use crate::disks::replicated;
 use crate::object::{Object, Typed, View};
 use crate::plan::Plan;
 use crate::pod::Pod;
@@ -43,6 +45,10 @@ impl Controller for Attacher {
             change.sides().for_each(|side| concerned(world, side, &mut nodes));
         }
         nodes.into_iter().map(|node| ObjectKey::new(Node::RESOURCE, "", node)).collect()
+    }
+
+    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+        vec![ObjectKey::new(Node::RESOURCE, "", node)]
     }
 
     fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
@@ -171,7 +177,11 @@ impl<'a> Dock<'a> {
     /// Whether the node may have the volume open.
     fn uses(&self, name: &str) -> bool {
         let says = self.node.is_some_and(|node| in_use(node).any(|it| it == name));
-        says && !is_off(self.node) && !bugs::active(Bug::DetachWhileInUse)
+        let is_fenced = || {
+            let mut volumes = self.world.linked::<Volume>(&Link::Called(name.to_owned()));
+            replicated::is_given_up(self.world, self.name) && volumes.any(replicated::is_replicated)
+        };
+        says && !is_off(self.node) && !is_fenced() && !bugs::active(Bug::DetachWhileInUse)
     }
 
     fn let_go(&mut self, wanted: &BTreeMap<&str, Wish<'_>>) {

@@ -1,6 +1,7 @@
 //! By what the objects of storage are found. The world keeps each under all its links, so no plan walks all claims, volumes or pods.
 
 use podium_types::ObjectKey;
+use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 
 use super::{claim_key, listed};
 use crate::object::{Object, View};
@@ -32,6 +33,10 @@ pub(crate) enum Link {
     Lists(String),
     /// Capacities for a class.
     RoomFor(String),
+    /// Replicated volumes of which a node has a copy.
+    Keeps(String),
+    /// Allotments and replicated volumes that begin as copies of what has a handle.
+    CopyOf(String),
 }
 
 /// Those of an object; most have none.
@@ -62,6 +67,15 @@ pub(crate) fn links(object: &Object) -> Vec<Link> {
         }
         View::Node(node) => listed(node).map(|name| Link::Lists(name.to_owned())).collect(),
         View::Capacity(capacity) => vec![Link::RoomFor(capacity.class.clone())],
+        View::Allotment(it) => copy_of(&it.spec.source).into_iter().collect(),
+        View::ReplicatedVolume(it) => {
+            let keepers = it.spec.copies.iter().map(|copy| Link::Keeps(copy.node_name.clone()));
+            keepers.chain(copy_of(&it.spec.source)).collect()
+        }
         _ => Vec::new(),
     }
+}
+
+fn copy_of(source: &str) -> Option<Link> {
+    (!source.is_empty()).then(|| Link::CopyOf(source.trim_start_matches(SOURCE_PREFIX).to_owned()))
 }

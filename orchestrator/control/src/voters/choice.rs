@@ -21,6 +21,7 @@ pub(super) struct Person {
     zone: String,
     pub(super) fit: bool,
     cordoned: bool,
+    failing: bool,
     memory_bytes: i64,
     /// Its id in the store, if it gets the log.
     pub(super) member: Option<u64>,
@@ -36,10 +37,15 @@ impl Person {
         Self {
             name: machine.name.clone(),
             key: machine.key.clone(),
-            voting: machine.voting,
+            voting: match machine.voting {
+                Some(Voting::Expelled) => Some(Voting::Expelled),
+                _ if machine.failing => Some(Voting::Denied),
+                voting => voting,
+            },
             zone: machine.zone.clone(),
             fit: machine.fit,
             cordoned: machine.cordoned,
+            failing: machine.failing,
             memory_bytes: machine.memory_bytes,
             member: None,
             votes: false,
@@ -58,6 +64,7 @@ impl Person {
             zone: String::new(),
             fit: false,
             cordoned: false,
+            failing: false,
             memory_bytes: 0,
         })
     }
@@ -98,6 +105,9 @@ impl<'a> Hall<'a> {
         // Without a majority nothing can be changed; a new leader has not heard of it yet.
         if margin(&now) < 0 {
             return None;
+        }
+        if let Some(to) = relief(&now) {
+            return Some(Change::HandOver { to });
         }
         let best = self.choose();
         let goal = if self.is_better(&now, &best) { Some(best) } else { self.spread(&now) };
@@ -244,7 +254,8 @@ impl<'a> Hall<'a> {
             return None;
         }
         let stays = |it: &&&Person| it.is_voter() && it.follows && !it.leads;
-        let successor = goal.iter().find(stays).and_then(|it| it.member);
+        let successor = goal.iter().filter(stays).min_by_key(|it| it.failing);
+        let successor = successor.and_then(|it| it.member);
         match successor.filter(|_| !goal.iter().any(|it| it.leads)) {
             Some(to) => Some(Change::HandOver { to }),
             None => Some(Change::Elect {
@@ -265,6 +276,13 @@ impl<'a> Hall<'a> {
         let mut learners = self.people.iter().filter(|it| it.member.is_some() && !it.votes);
         learners.find(is_idle).and_then(|it| it.member)
     }
+}
+
+/// Who is to lead instead of one whose disk is failing; that needs no machine for its seat.
+fn relief(voters: &Voters<'_>) -> Option<u64> {
+    voters.iter().find(|it| it.leads && it.failing)?;
+    let is_welcome = |it: &Person| !matches!(it.voting, Some(Voting::Denied | Voting::Expelled));
+    voters.iter().find(|it| it.follows && is_welcome(it))?.member
 }
 
 /// The largest odd number of voters among so many machines. Two stay two: one alone would keep the only copy.

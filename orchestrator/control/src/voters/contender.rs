@@ -31,6 +31,8 @@ pub struct Contender {
     pub fit: bool,
     /// Whether somebody works on it.
     pub cordoned: bool,
+    /// Whether it has said that its disk is dying.
+    pub failing: bool,
     /// What it has: the store is kept in it.
     pub memory_bytes: i64,
 }
@@ -58,6 +60,7 @@ pub fn contenders(world: &World) -> Vec<Contender> {
             zone: id.and_then(|id| nodes.zone(id)).unwrap_or_default().to_owned(),
             fit: lives && node.is_some_and(is_fit),
             cordoned: node.is_some_and(is_cordoned),
+            failing: node.is_some_and(|node| condition::is(node, "DiskFailing", "True")),
             memory_bytes: book.map_or(0, memory_bytes),
         })
     });
@@ -70,8 +73,8 @@ pub fn corrections(world: &World, members: &Members) -> Vec<Step> {
     let votes = |key: &str| members.all.values().any(|it| it.votes && it.key == key);
     let wrong = world.all::<Machine>().filter(|(key, machine)| {
         let says_so = machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
-        let silent = world.judgement(&key.name).is_some_and(|it| it.life == Life::Dead);
-        says_so && silent && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
+        let silent = || world.judgement(&key.name).is_some_and(|it| it.life == Life::Dead);
+        says_so && silent() && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
     });
     let correct = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
         let Metadata { uid, resource_version, .. } = &machine.metadata;

@@ -73,6 +73,7 @@ impl Town {
             zone: zone.to_owned(),
             fit: true,
             cordoned: false,
+            failing: false,
             memory_bytes: 1 << 30,
         };
         self.houses.insert(name.to_owned(), House { contender, on: true, member: None });
@@ -207,6 +208,32 @@ impl Town {
         let elections = self.log.iter().filter(|(_, it)| matches!(it, Change::Elect { .. }));
         elections.map(|(at, _)| *at).collect()
     }
+}
+
+#[test]
+fn voter_with_a_dying_disk_gives_up_its_lead_at_once_and_its_seat_when_there_is_another() {
+    let mut town = Town::new(3, 3);
+    town.house("n1").contender.failing = true;
+    town.run(60 * MINUTE);
+    assert!(matches!(town.log[..], [(1002, Change::HandOver { .. })]), "{:?}", town.log);
+    assert_eq!(town.voters(), ["n1", "n2", "n3"]);
+    town.build("n4", "");
+    town.run(MINUTE);
+    assert_eq!(town.voters(), ["n2", "n3", "n4"]);
+    // One that it has stopped is not waited for.
+    town.build("n5", "");
+    town.house("n3").contender.failing = true;
+    town.house("n3").on = false;
+    town.run(MINUTE);
+    assert_eq!(town.voters(), ["n2", "n4", "n5"]);
+}
+
+#[test]
+fn nothing_changes_when_all_disks_are_dying() {
+    let mut town = Town::new(4, 3);
+    town.houses.values_mut().for_each(|house| house.contender.failing = true);
+    town.run(60 * MINUTE);
+    assert_eq!(town.log, []);
 }
 
 #[test]

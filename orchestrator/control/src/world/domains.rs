@@ -17,8 +17,9 @@ impl Domain {
 /// See the module. Numbers are given again when no node has their value any more.
 #[derive(Debug, Clone, Default)]
 pub struct Domains {
-    /// With how many nodes have the value.
-    numbers: BTreeMap<String, (Domain, usize)>,
+    numbers: BTreeMap<String, Domain>,
+    /// By number: how many nodes have the value.
+    nodes: Vec<usize>,
     /// By number; those that are free keep their last one.
     names: Vec<String>,
     free: Vec<Domain>,
@@ -31,6 +32,18 @@ impl Domains {
         self.names.len()
     }
 
+    /// How many values there are.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.numbers.len()
+    }
+
+    /// How many nodes have the value of a number.
+    #[must_use]
+    pub fn nodes(&self, domain: Domain) -> usize {
+        self.nodes[domain.index()]
+    }
+
     /// The value that a number in use stands for.
     #[must_use]
     pub fn name(&self, domain: Domain) -> &str {
@@ -39,22 +52,25 @@ impl Domains {
 
     /// A node has this value from now on.
     pub fn enter(&mut self, value: &str) -> Domain {
-        if let Some((domain, nodes)) = self.numbers.get_mut(value) {
-            *nodes += 1;
+        if let Some(domain) = self.numbers.get(value) {
+            self.nodes[domain.index()] += 1;
             return *domain;
         }
         let domain = self.free.pop().unwrap_or_else(|| {
             self.names.push(String::new());
+            self.nodes.push(0);
             Domain(u32::try_from(self.names.len() - 1).unwrap_or(u32::MAX))
         });
         value.clone_into(&mut self.names[domain.index()]);
-        self.numbers.insert(value.to_owned(), (domain, 1));
+        self.nodes[domain.index()] = 1;
+        self.numbers.insert(value.to_owned(), domain);
         domain
     }
 
     /// A node has it no more.
     pub fn leave(&mut self, value: &str) {
-        let Some((domain, nodes)) = self.numbers.get_mut(value) else { return };
+        let Some(domain) = self.numbers.get(value) else { return };
+        let nodes = &mut self.nodes[domain.index()];
         *nodes -= 1;
         if *nodes == 0 {
             self.free.push(*domain);

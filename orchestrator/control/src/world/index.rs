@@ -2,7 +2,7 @@
 //!
 //! Invariant: they are a function of the objects there are, whatever happened before; nothing empty stays behind.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -14,6 +14,7 @@ use super::tally::Tallies;
 use super::waiting::Waiting;
 use crate::object::{Object, View};
 use crate::pod::Pod;
+use crate::reloader;
 use crate::selector::Labels;
 use crate::storage::{Link, links};
 
@@ -30,13 +31,16 @@ type Pair = (String, String);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
-    pub(super) by_uid: BTreeMap<Arc<str>, Arc<ObjectKey>>,
+    /// Never gone through, so it needs no order; among a million random texts that would cost twenty misses of the cache.
+    pub(super) by_uid: HashMap<Arc<str>, Arc<ObjectKey>>,
     pub(super) dependents: BTreeMap<Arc<str>, Keys>,
     /// ReplicaSets and ControllerRevisions without a controller. (Pods without one have tallies.)
     pub(super) unowned: BTreeMap<Place, Keys>,
     /// Objects that select others by labels: each under one pair that it asks for, or under none if it asks in other ways only.
     pub(super) selecting: BTreeMap<(Place, Option<Pair>), Keys>,
     pub(super) slices_by_service: BTreeMap<(String, String), Keys>,
+    /// Workloads that want to roll when what they use changes.
+    pub(super) rolling: BTreeMap<Place, Keys>,
     pub(super) linked: BTreeMap<Link, Keys>,
     /// By when they last occurred.
     pub(super) events: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
@@ -72,6 +76,9 @@ impl Index {
         }
         before.into_iter().for_each(|object| self.remove(object));
         after.into_iter().for_each(|object| self.insert(object));
+        if let Some(View::Pod(pod)) = before.map(|object| &object.view) {
+            self.tallies.tidy(&pod.likeness);
+        }
         self.relink(before, after);
     }
 
@@ -124,6 +131,9 @@ impl Index {
                 }
             }
             _ => {
+                if let Some(place) = rolling_place(object) {
+                    self.rolling.entry(place).or_default().insert(Arc::clone(key));
+                }
                 if let Some(place) = selecting_place(object) {
                     self.selecting.entry(place).or_default().insert(Arc::clone(key));
                 }
@@ -142,6 +152,9 @@ impl Index {
                 }
             }
             _ => {
+                if let Some(place) = rolling_place(object) {
+                    take(&mut self.rolling, &place, key);
+                }
                 if let Some(place) = selecting_place(object) {
                     take(&mut self.selecting, &place, key);
                 }
@@ -172,6 +185,10 @@ fn unowned_place(object: &Object) -> Option<Place> {
     let adoptable = matches!(object.view, View::ReplicaSet(_) | View::ControllerRevision(_));
     (adoptable && object.metadata.controller().is_none())
         .then(|| (object.key.resource.clone(), object.key.namespace.clone()))
+}
+
+fn rolling_place(object: &Object) -> Option<Place> {
+    reloader::asking(object).map(|_| (object.key.resource.clone(), object.key.namespace.clone()))
 }
 
 fn slice_place(object: &Object) -> Option<(String, String)> {

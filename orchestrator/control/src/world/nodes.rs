@@ -3,7 +3,8 @@
 //! They stand in one array, in the order in which the nodes came, so that the scheduler goes through thousands of them at the speed of
 //! memory. A node's place in it is its [`NodeId`], for as long as there is a Node of that name or a pod bound to it.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use podium_pod::resources::{Resources, Usage, allocatable};
@@ -13,7 +14,7 @@ use podium_types::k8s::api::core::v1::Node;
 use super::domains::{Domain, Domains};
 use super::tally::count_out;
 use crate::node_lifecycle::{condition, taint};
-use crate::pod::Pod;
+use crate::pod::{Likeness, Pod, Spec};
 
 /// The label that says which host a node is; one without it is a host by its own name.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -47,7 +48,7 @@ pub struct NodeBook {
     pub usage: Usage,
     /// Its host, and its zone if it says one.
     pub places: [Option<Domain>; 2],
-    pods: BTreeMap<Arc<ObjectKey>, Arc<Pod>>,
+    pods: Pods,
     /// The sizes of the images that it has, by their shortest names.
     images: BTreeMap<Box<str>, i64>,
 }
@@ -70,20 +71,26 @@ impl NodeBook {
     }
 }
 
+type Pods = BTreeMap<Arc<ObjectKey>, Arc<Pod>>;
+
 /// All of them.
 #[derive(Debug, Clone, Default)]
 pub struct Nodes {
     books: Vec<NodeBook>,
     ids: BTreeMap<Arc<str>, NodeId>,
     free: Vec<NodeId>,
+    /// Those that have a Node, by name.
+    order: Vec<NodeId>,
+    /// Those that are open, by how many pods take room there.
+    loads: BTreeSet<(usize, NodeId)>,
     /// By [`HOSTNAME`] and by [`ZONE`].
     places: [Domains; 2],
     /// How many pods of each priority take room.
     priorities: BTreeMap<i32, usize>,
     /// What the pods of each namespace take that are to stay.
     held: BTreeMap<Arc<str>, Usage>,
-    /// The pods that take room and want others kept away.
-    shunning: BTreeMap<Arc<ObjectKey>, Arc<Pod>>,
+    /// The pods that take room and want others kept away, by what they are alike in.
+    shunning: BTreeMap<(Arc<Likeness>, Arc<Spec>), Pods>,
 }
 
 impl Nodes {
@@ -119,8 +126,18 @@ impl Nodes {
 
     /// Those that have a Node, by name.
     pub fn all(&self) -> impl Iterator<Item = (NodeId, &NodeBook)> {
-        let all = self.ids.values().map(|id| (*id, self.book(*id)));
-        all.filter(|(_, book)| book.node.is_some())
+        self.order.iter().map(|id| (*id, self.book(*id)))
+    }
+
+    /// How many have a Node.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.order.len()
+    }
+
+    /// Those that are open, the one with the fewest pods first.
+    pub(crate) fn emptiest(&self) -> impl Iterator<Item = NodeId> {
+        self.loads.iter().map(|(_, id)| *id)
     }
 
     /// The zone of a node, if it says one.
@@ -130,10 +147,10 @@ impl Nodes {
         self.book(id).places[1].map(|zone| zones.name(zone))
     }
 
-    /// How many hosts and zones there are: the ends of [`NodeBook::places`].
+    /// The hosts and the zones that [`NodeBook::places`] are of.
     #[must_use]
-    pub fn places(&self) -> [usize; 2] {
-        [self.places[0].end(), self.places[1].end()]
+    pub fn places(&self) -> &[Domains; 2] {
+        &self.places
     }
 
     /// The priority of the least important pod on any node.
@@ -146,15 +163,23 @@ impl Nodes {
         self.held.get(namespace)
     }
 
-    /// The pods on nodes that want others kept away.
-    pub(crate) fn shunning(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        self.shunning.values()
+    /// The pods on nodes that want others kept away: those of one likeness and one spec together.
+    pub(crate) fn shunning(
+        &self,
+    ) -> impl Iterator<Item = (&Likeness, &Spec, impl Iterator<Item = &Arc<Pod>>)> {
+        self.shunning.iter().map(|((likeness, spec), pods)| (&**likeness, &**spec, pods.values()))
     }
 
     /// There is this Node now, or none of this name any more.
     pub(super) fn set(&mut self, name: &str, node: Option<&Arc<Node>>) {
         let id = self.open(name);
+        match (self.order.binary_search_by(|id| (*self.book(*id).name).cmp(name)), node) {
+            (Err(place), Some(_)) => self.order.insert(place, id),
+            (Ok(place), None) => drop(self.order.remove(place)),
+            (Ok(_), Some(_)) | (Err(_), None) => {}
+        }
         let book = &mut self.books[id.index()];
+        self.loads.remove(&(book.usage.pods, id));
         for (key, (domains, place)) in
             [HOSTNAME, ZONE].into_iter().zip(self.places.iter_mut().zip(&mut book.places))
         {
@@ -169,6 +194,7 @@ impl Nodes {
         book.allocatable = node.map(|node| allocatable(node)).unwrap_or_default();
         book.images = node.map(|node| images(node)).unwrap_or_default();
         book.node = node.cloned();
+        self.loads.extend(book.open.then_some((book.usage.pods, id)));
         self.close(id);
     }
 
@@ -184,10 +210,13 @@ impl Nodes {
             self.held.entry(Arc::clone(&pod.likeness.namespace)).or_default().take(&pod.spec.needs);
         }
         if !pod.finished() {
+            self.loads.remove(&(book.usage.pods, id));
             book.usage.take(&pod.spec.needs);
+            self.loads.extend(book.open.then_some((book.usage.pods, id)));
             *self.priorities.entry(pod.spec.priority).or_default() += 1;
             if !pod.spec.shuns().is_empty() {
-                self.shunning.insert(Arc::clone(&pod.key), Arc::clone(pod));
+                let alike = self.shunning.entry(kind_of(pod)).or_default();
+                alike.insert(Arc::clone(&pod.key), Arc::clone(pod));
             }
         }
         Some(id)
@@ -205,9 +234,18 @@ impl Nodes {
             }
         }
         if !pod.finished() {
+            self.loads.remove(&(book.usage.pods, id));
             book.usage.release(&pod.spec.needs);
+            self.loads.extend(book.open.then_some((book.usage.pods, id)));
             count_out(&mut self.priorities, &pod.spec.priority);
-            self.shunning.remove(&pod.key);
+            if !pod.spec.shuns().is_empty()
+                && let Entry::Occupied(mut alike) = self.shunning.entry(kind_of(pod))
+            {
+                alike.get_mut().remove(&pod.key);
+                if alike.get().is_empty() {
+                    alike.remove();
+                }
+            }
         }
         self.close(id);
     }
@@ -235,6 +273,10 @@ impl Nodes {
             self.free.push(id);
         }
     }
+}
+
+fn kind_of(pod: &Pod) -> (Arc<Likeness>, Arc<Spec>) {
+    (Arc::clone(&pod.likeness), Arc::clone(&pod.spec))
 }
 
 fn label<'a>(node: &'a Node, name: &'a str, key: &str) -> Option<&'a str> {

@@ -3,7 +3,8 @@
 //! A workload with 30,000 pods is asked for numbers at each change of one of them; here they are kept, not counted. Invariant: removing
 //! a pod that was inserted leaves a tally as it was.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use podium_types::Now;
 
 use super::nodes::NodeId;
 use crate::pod::{Likeness, Pod, Rank, elapsed};
+use crate::selector::Labels;
 
 /// See the module. Finished pods count nowhere, terminating ones only as such.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -114,21 +116,61 @@ pub(super) fn count_out<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     }
 }
 
+/// A namespace, and a label with its value.
+type Mark = (Arc<str>, String, String);
+
 /// The tallies of all pods.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Tallies(BTreeMap<Arc<Likeness>, Tally>);
+pub(super) struct Tallies {
+    all: BTreeMap<Arc<Likeness>, Tally>,
+    /// Which of them have a label.
+    marked: BTreeMap<Mark, BTreeSet<Arc<Likeness>>>,
+}
 
 impl Tallies {
     pub(super) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
-        self.0.entry(Arc::clone(&pod.likeness)).or_default().insert(pod, node);
+        let likeness = &pod.likeness;
+        let tally = self.all.entry(Arc::clone(likeness)).or_insert_with(|| {
+            for mark in marks(&likeness.namespace, &likeness.labels) {
+                self.marked.entry(mark).or_default().insert(Arc::clone(likeness));
+            }
+            Tally::default()
+        });
+        tally.insert(pod, node);
     }
 
+    /// Counts a pod out. Its tally stays even if it is empty, until [`Tallies::tidy`]: most pods that go out come in again at once.
     pub(super) fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
-        let Some(tally) = self.0.get_mut(&pod.likeness) else { return };
-        tally.remove(pod, node);
-        if tally.pods.is_empty() {
-            self.0.remove(&pod.likeness);
+        if let Some(tally) = self.all.get_mut(&pod.likeness) {
+            tally.remove(pod, node);
         }
+    }
+
+    /// Forgets a likeness if no pod has it.
+    pub(super) fn tidy(&mut self, likeness: &Likeness) {
+        if self.all.get(likeness).is_none_or(|tally| !tally.pods.is_empty()) {
+            return;
+        }
+        self.all.remove(likeness);
+        for mark in marks(&likeness.namespace, &likeness.labels) {
+            let Entry::Occupied(mut marked) = self.marked.entry(mark) else { continue };
+            marked.get_mut().remove(likeness);
+            if marked.get().is_empty() {
+                marked.remove();
+            }
+        }
+    }
+
+    /// Those of a namespace that have the rarest of these labels; `None` if there is none to ask by.
+    pub(super) fn marked<'a>(
+        &'a self,
+        namespace: &str,
+        labels: &Labels,
+    ) -> Option<impl Iterator<Item = (&'a Arc<Likeness>, &'a Tally)> + use<'a>> {
+        let namespace = namespace.into();
+        let sets = marks(&namespace, labels).map(|mark| self.marked.get(&mark));
+        let rarest = sets.min_by_key(|set| set.map_or(0, BTreeSet::len))?;
+        Some(rarest.into_iter().flatten().filter_map(|likeness| self.all.get_key_value(likeness)))
     }
 
     /// Those of a namespace, from this likeness on.
@@ -137,7 +179,11 @@ impl Tallies {
         first: &Likeness,
     ) -> impl Iterator<Item = (&'a Arc<Likeness>, &'a Tally)> + use<'a> {
         let namespace = Arc::clone(&first.namespace);
-        let from = self.0.range::<Likeness, _>((Included(first), Unbounded));
+        let from = self.all.range::<Likeness, _>((Included(first), Unbounded));
         from.take_while(move |(likeness, _)| likeness.namespace == namespace)
     }
+}
+
+fn marks(namespace: &Arc<str>, labels: &Labels) -> impl Iterator<Item = Mark> {
+    labels.iter().map(|(key, value)| (Arc::clone(namespace), key.clone(), value.clone()))
 }

@@ -1,6 +1,6 @@
 //! Books after any story are those of a world that was only told its end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::{ObjectEvent, World};
+use crate::pod::Pod;
 
 const NODES: [&str; 4] = ["n0", "n1", "n2", "n3"];
 const NAMESPACES: [&str; 2] = ["a", "b"];
@@ -56,6 +57,11 @@ fn pod(draw: &mut Draw) -> (ObjectKey, Value) {
         "name": "c", "resources": {"requests": {"cpu": draw.of(&["100m", "1"]), "x.y/z": "1"}},
         "ports": [{"containerPort": 80, "hostPort": draw.of(&[0, 80])}],
     }]});
+    if draw.seldom() {
+        let terms = json!([{"topologyKey": "rack", "labelSelector": {}}]);
+        spec["affinity"] =
+            json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+    }
     if !draw.seldom() {
         spec["nodeName"] = json!(draw.of(&NODES));
     }
@@ -131,6 +137,38 @@ fn books(world: &World) -> Vec<String> {
     books
 }
 
+/// What is kept so that nobody has to go through all nodes or pods is what is found by going through them.
+fn recount(world: &World) {
+    let nodes = world.nodes();
+    let names: Vec<&str> = nodes.all().map(|(_, book)| &*book.name).collect();
+    assert_eq!(names, Vec::from_iter(world.of(&resources::NODES).map(|it| &*it.key.name)));
+    let mut open: Vec<_> = nodes.all().filter(|(_, book)| book.open).collect();
+    open.sort_by_key(|(id, book)| (book.pods().filter(|pod| !pod.finished()).count(), *id));
+    assert!(nodes.emptiest().eq(open.iter().map(|(id, _)| *id)));
+    for (place, domains) in nodes.places().iter().enumerate() {
+        let mut counts = BTreeMap::new();
+        for domain in nodes.all().filter_map(|(_, book)| book.places[place]) {
+            *counts.entry(domain).or_insert(0) += 1;
+        }
+        assert_eq!(domains.count(), counts.len());
+        assert!(counts.into_iter().all(|(domain, nodes)| domains.nodes(domain) == nodes));
+    }
+    let pods = || world.all::<Pod>().map(|(_, pod)| pod);
+    let shunning = pods().filter(|it| it.bound() && !it.finished() && !it.spec.shuns().is_empty());
+    let kept: BTreeSet<_> =
+        nodes.shunning().flat_map(|(.., pods)| pods).map(|it| &it.key).collect();
+    assert_eq!(kept, shunning.map(|pod| &pod.key).collect());
+    let waiting = || pods().filter(|pod| pod.active() && !pod.bound());
+    assert_eq!(world.waiting_counts().map(|(.., pods)| pods).sum::<usize>(), waiting().count());
+    let untried = waiting().filter(|pod| pod.refusal.is_none());
+    assert_eq!(world.oldest_untried(), untried.map(|pod| pod.metadata.created).min());
+    for (namespace, app) in NAMESPACES.into_iter().flat_map(|it| [(it, "x"), (it, "y")]) {
+        let labels = [("app".to_owned(), app.to_owned())].into();
+        let marked = world.tallies(namespace).filter(|(it, _)| it.labels["app"] == app);
+        assert!(world.tallies_with(namespace, Some(&labels)).eq(marked));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
@@ -165,6 +203,7 @@ proptest! {
             prop_assert_eq!(&object.defect, &None);
         }
         prop_assert_eq!(books(&world), books(&afresh));
+        recount(&world);
         let (is, should) = (&world.index, &afresh.index);
         prop_assert_eq!(&is.by_uid, &should.by_uid);
         prop_assert_eq!(&is.dependents, &should.dependents);

@@ -50,16 +50,27 @@ impl Line {
 
 /// All lines.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Waiting(BTreeMap<(Arc<Likeness>, Arc<Spec>), Line>);
+pub(super) struct Waiting {
+    lines: BTreeMap<(Arc<Likeness>, Arc<Spec>), Line>,
+    /// How many pods wait, by the name of their scheduler and by [`queue`].
+    pub(super) counts: BTreeMap<(String, usize), usize>,
+    /// How many were made when, of those that wait for nothing but their turn with the cluster's own scheduler.
+    pub(super) untried: BTreeMap<Timestamp, usize>,
+}
 
 impl Waiting {
     pub(super) fn insert(&mut self, pod: &Arc<Pod>) {
         if !waits(pod) {
             return;
         }
-        let line = self.0.entry((Arc::clone(&pod.likeness), Arc::clone(&pod.spec))).or_default();
+        let line =
+            self.lines.entry((Arc::clone(&pod.likeness), Arc::clone(&pod.spec))).or_default();
         line.pods.insert((pod.metadata.created, Arc::clone(&pod.key)), Arc::clone(pod));
         *line.told.entry(pod.refusal.clone()).or_default() += 1;
+        *self.counts.entry(queue(pod)).or_default() += 1;
+        if is_untried(pod) {
+            *self.untried.entry(pod.metadata.created).or_default() += 1;
+        }
     }
 
     pub(super) fn remove(&mut self, pod: &Pod) {
@@ -67,19 +78,33 @@ impl Waiting {
             return;
         }
         let place = (Arc::clone(&pod.likeness), Arc::clone(&pod.spec));
-        let Some(line) = self.0.get_mut(&place) else { return };
+        let Some(line) = self.lines.get_mut(&place) else { return };
         line.pods.remove(&(pod.metadata.created, Arc::clone(&pod.key)));
         count_out(&mut line.told, &pod.refusal);
+        count_out(&mut self.counts, &queue(pod));
+        if is_untried(pod) {
+            count_out(&mut self.untried, &pod.metadata.created);
+        }
         if line.is_empty() {
-            self.0.remove(&place);
+            self.lines.remove(&place);
         }
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = (&Arc<Likeness>, &Arc<Spec>, &Line)> {
-        self.0.iter().map(|((likeness, spec), line)| (likeness, spec, line))
+        self.lines.iter().map(|((likeness, spec), line)| (likeness, spec, line))
     }
 }
 
 fn waits(pod: &Pod) -> bool {
     pod.active() && !pod.bound()
+}
+
+/// Its scheduler, and whether it may be tried (0), has gates (1), or fits nowhere (2).
+fn queue(pod: &Pod) -> (String, usize) {
+    let fits_nowhere = pod.refusal.as_ref().is_some_and(|it| it.reason == "Unschedulable");
+    (pod.spec.scheduler.clone(), if pod.spec.gated { 1 } else { 2 * usize::from(fits_nowhere) })
+}
+
+fn is_untried(pod: &Pod) -> bool {
+    pod.refusal.is_none() && pod.spec.scheduler.is_empty() && pod.spec.claims.is_empty()
 }

@@ -12,11 +12,7 @@ const DEFINITIONS: &str = include_str!("../../../api/src/shipped/snapshot.storag
 /// With the bound claim `data`, and a default class of this policy.
 fn with_snapshots(policy: &str) -> (Cluster, ObjectKey) {
     let mut cluster = with_disks();
-    serde_json::from_str::<Vec<Value>>(DEFINITIONS)
-        .expect("JSON")
-        .into_iter()
-        .for_each(|it| cluster.put(it));
-    cluster.settle();
+    with_kinds_of_snapshots(&mut cluster);
     let metadata = json!({"name": "local", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
     let class = json!({"kind": "VolumeSnapshotClass", "metadata": metadata, "driver": "local.podium.dev", "deletionPolicy": policy});
     make(&mut cluster, CLASSES, class);
@@ -25,7 +21,13 @@ fn with_snapshots(policy: &str) -> (Cluster, ObjectKey) {
     (cluster, data)
 }
 
-fn make(cluster: &mut Cluster, resource: GroupResource, mut object: Value) {
+pub(super) fn with_kinds_of_snapshots(cluster: &mut Cluster) {
+    let definitions = serde_json::from_str::<Vec<Value>>(DEFINITIONS).expect("JSON");
+    definitions.into_iter().for_each(|it| cluster.put(it));
+    cluster.settle();
+}
+
+pub(super) fn make(cluster: &mut Cluster, resource: GroupResource, mut object: Value) {
     object["apiVersion"] = json!("snapshot.storage.k8s.io/v1");
     cluster.call(Step::Create { resource, object }).expect("the API takes it");
     cluster.settle();
@@ -41,11 +43,11 @@ fn snapshot(cluster: &mut Cluster, name: &str, source: &Value) -> ObjectKey {
     ObjectKey::new(SNAPSHOTS, "default", name)
 }
 
-fn of_data(cluster: &mut Cluster) -> ObjectKey {
+pub(super) fn of_data(cluster: &mut Cluster) -> ObjectKey {
     snapshot(cluster, "monday", &json!({"persistentVolumeClaimName": "data"}))
 }
 
-fn from_monday() -> Value {
+pub(super) fn from_monday() -> Value {
     json!({"dataSource": {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"}})
 }
 

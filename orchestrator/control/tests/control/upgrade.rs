@@ -16,7 +16,7 @@ fn digest(version: &str) -> String {
     format!("sha256:{:0>64}", version.replace('.', ""))
 }
 
-fn slot(version: &str) -> Value {
+pub(super) fn slot(version: &str) -> Value {
     json!({"version": version, "digest": digest(version), "blessed": true})
 }
 
@@ -24,11 +24,11 @@ fn machine_key(name: &str) -> ObjectKey {
     ObjectKey::new(resources::MACHINES, "", name)
 }
 
-fn upgrade_key() -> ObjectKey {
+pub(super) fn upgrade_key() -> ObjectKey {
     ObjectKey::new(resources::CLUSTER_UPGRADES, "", "cluster")
 }
 
-fn set_os(cluster: &mut Cluster, name: &str, os: &Value) {
+pub(super) fn set_os(cluster: &mut Cluster, name: &str, os: &Value) {
     let patch = json!({"status": {"voter": true, "os": os}});
     cluster.patch(&machine_key(name), Some("status"), patch);
 }
@@ -46,7 +46,7 @@ fn machines() -> Cluster {
     cluster
 }
 
-fn ask(cluster: &mut Cluster, version: &str) {
+pub(super) fn ask(cluster: &mut Cluster, version: &str) {
     cluster.put(json!({
         "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"},
         "spec": {"version": version, "image": {"digest": digest(version)}},
@@ -54,7 +54,7 @@ fn ask(cluster: &mut Cluster, version: &str) {
 }
 
 /// A machine does what it was told. Gives whether there was something.
-fn obey(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
+pub(super) fn obey(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
     let machine = cluster.api.get(&machine_key(name)).expect("a machine");
     let order = &machine["spec"]["os"];
     if order.is_null() {

@@ -167,6 +167,19 @@ fn metadata_services_are_for_nodes_and_for_namespaces_that_are_labelled() {
 }
 
 #[test]
+fn copies_of_volumes_are_reached_by_nodes_and_by_no_pod() {
+    let lan = Lan::new();
+    let (pod, other) = (&lan.pods[0], &lan.pods[2]);
+    for (number, node) in lan.nodes.iter().enumerate() {
+        let address = podium_dataplane::node_address(node.surroundings.node_pods[0]);
+        let asks = |from, port| connects(&lan, from, &node.namespace, (address, port).into());
+        assert_eq!([4420, 4421].map(|port| asks(&pod.namespace, port)), [false, true]);
+        assert!(asks(&lan.nodes[1 - number].namespace, 4420));
+    }
+    assert!(connects(&lan, &pod.namespace, &other.namespace, (other.addresses[0], 4420).into()));
+}
+
+#[test]
 fn the_usual_rules_for_names_and_for_the_api_mean_the_node_itself() {
     let mut lan = Lan::new();
     let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});

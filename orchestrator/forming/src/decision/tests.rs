@@ -441,6 +441,8 @@ fn only_a_free_machine_of_the_set_accepts_and_only_from_its_lowest_key() {
     assert!(matches!(judge(&model, from, &forged), Err(Refusal::Described(_))));
     let strangers = MemberSet::new(ClusterId(7), [1, 2, 9].map(machine));
     assert!(judge(&model, strangers.proposer().expect("it"), &strangers).is_err());
+    model.slots[to].heard.get_mut(&from).expect("heard").hello.expect = 0;
+    assert!(matches!(judge(&model, from, &set), Err(Refusal::NoFounder(_))));
     model.now += Duration::from_secs(5);
     assert!(matches!(judge(&model, from, &set), Err(Refusal::Unseen(_))));
     model.slots[to].standing = Standing::Blank { accepted: Some(two.clone()) };

@@ -9,7 +9,7 @@ use podium_api::callbacks::{CallError, Callbacks, Callee, Patience};
 use podium_control::controller::Controller as _;
 use podium_control::scheduler::Scheduler;
 use podium_control::taint_eviction::TaintEviction;
-use podium_types::{GroupResource, Propagation, Step};
+use podium_types::{GroupResource, Now, Propagation, Step};
 
 use super::*;
 
@@ -28,6 +28,15 @@ impl Callbacks for Hanging {
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         self.called.unbounded_send(()).expect("somebody counts");
         Box::pin(self.over.clone().map(move |_| Err(CallError::TooSlow(patience.time))))
+    }
+}
+
+/// No delay is ever over, however slow the machine.
+struct Stopped(Now);
+
+impl Clock for Stopped {
+    fn now(&self) -> Now {
+        self.0
     }
 }
 
@@ -64,7 +73,10 @@ fn a_webhook_that_hangs_holds_up_its_own_pods_and_no_controller() {
     const HELD: usize = 70;
     let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
     let ((called, mut calls), (end, over)) = (mpsc::unbounded(), oneshot::channel());
-    let users = pipeline(&store).with_callbacks(Arc::new(Hanging { called, over: over.shared() }));
+    let (clock, ids) = (Stopped(SystemClock::default().now()), Counted::default());
+    let users =
+        Pipeline::new(Arc::clone(&store), Arc::new(clock), Arc::new(ids), Config::default())
+            .with_callbacks(Arc::new(Hanging { called, over: over.shared() }));
     lead_during(&users, async {
         put_under(&store, "/registry/core/serviceaccounts/default/", 1).await;
         let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "1000"}}});

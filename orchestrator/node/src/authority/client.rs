@@ -15,7 +15,7 @@ use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
 use super::{Authority, beginning};
 
-/// The longest life of such a certificate. Nothing but time ends it.
+/// The longest life of such a certificate. Nothing ends it but time, and another authority.
 pub(crate) const CLIENT_LIFE: time::Duration = time::Duration::days(365);
 
 const ECDSA_WITH_SHA256: [u64; 7] = [1, 2, 840, 10045, 4, 3, 2];
@@ -38,7 +38,8 @@ pub(crate) struct ClientWish {
 impl Authority {
     /// A client's certificate, in PEM.
     pub(crate) fn sign_client(&self, wish: &ClientWish) -> anyhow::Result<String> {
-        let der = self.der()?;
+        let roots = self.roots();
+        let der = roots.signer.key.der()?;
         let read = X509Certificate::from_der(&der).ok();
         let (_, authority) = read.context("the cluster authority's certificate")?;
         let mut serial = [0; 16];
@@ -63,7 +64,7 @@ impl Authority {
                 });
             });
         });
-        let signature = self.key.sign(&signed)?;
+        let signature = roots.signer.key.key()?.sign(&signed)?;
         let certificate = construct_der(|writer| {
             writer.write_sequence(|writer| {
                 writer.next().write_der(&signed);

@@ -4,20 +4,20 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use podium_api::http::{Aggregator, FRONT_PROXY, FrontProxy};
+use podium_api::http::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
 use podium_store::StoreHandle;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
-use time::OffsetDateTime;
 
-use super::renewal::Renewal;
-use super::server::{Issued, LIFE};
+use super::server::Issued;
 use super::{Authority, Purpose};
 
-const PURPOSE: Purpose = Purpose { key: "/podium/front-proxy", name: "podium-front-proxy" };
+pub(super) const PURPOSE: Purpose =
+    Purpose { key: FRONT_PROXY_AUTHORITY, name: "podium-front-proxy" };
 
 struct Front {
-    authority: Authority,
+    store: Arc<dyn StoreHandle>,
+    authority: Arc<Authority>,
     clients: Arc<Authority>,
     /// Made when it is needed, and again when it has aged.
     issued: Mutex<Option<Issued>>,
@@ -31,25 +31,30 @@ pub(crate) async fn aggregate(
 ) {
     match Authority::obtain_for(PURPOSE, &*store).await {
         Ok(authority) => {
-            aggregator.run(Arc::new(Front { authority, clients, issued: Mutex::default() })).await;
+            let authority = Arc::new(authority);
+            tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
+            let front = Front { store, authority, clients, issued: Mutex::default() };
+            aggregator.run(Arc::new(front)).await;
         }
         Err(error) => tracing::error!("no other API server can be reached: {error:#}"),
     }
 }
 
+/// Who asks for an authority has seen the store change, and may have seen it first.
 impl FrontProxy for Front {
-    fn authority_pem(&self) -> &str {
+    fn authority_pem(&self) -> String {
+        self.authority.take(&*self.store);
         self.authority.pem()
     }
 
-    fn clients_pem(&self) -> &str {
+    fn clients_pem(&self) -> String {
+        self.clients.take(&*self.store);
         self.clients.pem()
     }
 
     fn certificate(&self) -> Result<Arc<CertifiedKey>, String> {
         let mut held = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_good = |it: &Issued| !Renewal::of(LIFE).is_due(it.until, OffsetDateTime::now_utc());
-        let issued = match held.take().filter(is_good) {
+        let issued = match held.take().filter(|it| self.authority.is_fresh(it)) {
             Some(issued) => issued,
             None => {
                 let mut parameters = CertificateParams::default();
@@ -71,13 +76,14 @@ mod tests {
     use rustls::server::WebPkiClientVerifier;
 
     use super::*;
+    use crate::authority::server::LIFE;
 
     #[tokio::test]
     async fn the_front_proxy_has_an_authority_of_its_own_and_renews_its_certificate() {
         let store = EphemeralStore::default();
         let clients = Arc::new(Authority::obtain(&store).await.expect("an authority"));
-        let authority = Authority::obtain_for(PURPOSE, &store).await.expect("another");
-        let front = Front { authority, clients, issued: Mutex::default() };
+        let authority = Arc::new(Authority::obtain_for(PURPOSE, &store).await.expect("another"));
+        let front = Front { store: Arc::new(store), authority, clients, issued: Mutex::default() };
         let shown = || front.certificate().expect("issued").cert[0].clone();
         let first = shown();
         let vouches = |authority: &Authority| {

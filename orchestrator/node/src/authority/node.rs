@@ -92,7 +92,7 @@ impl Authority {
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         parameters.not_before = beginning().map_err(CertifyError::Date)?;
         parameters.not_after = until;
-        let issuer = self.issuer().map_err(CertifyError::Sign)?;
+        let issuer = self.roots().signer.key.issuer().map_err(CertifyError::Sign)?;
         let certificate = parameters.signed_by(&request.public_key, &issuer);
         Ok(certificate.map_err(CertifyError::Sign)?.pem())
     }

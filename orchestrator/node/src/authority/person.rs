@@ -1,6 +1,6 @@
 //! Certificates by which people are clients of the API.
 //!
-//! They have no end: each names the record of its person, and counts as long as that is there
+//! They have no end: each names the record of its person, and counts as long as that is there and their root is trusted
 //! ([`podium_api::auth::person`]).
 
 use podium_api::Status;

@@ -1,8 +1,9 @@
-//! The certificate that a voter shows as the API's server: for every way to reach it, renewed by itself.
+//! The certificate that a voter shows as the API's server: for every way to reach it.
+//!
+//! It is renewed when a client comes and it is not what it should be. No timer is needed, so no jump of the clock can be missed.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::bail;
 use rustls::pki_types::CertificateDer;
@@ -11,23 +12,28 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 use tokio::sync::watch;
 
-use super::Authority;
-use super::renewal::Renewal;
+use super::{Authority, Roots};
 
 /// Of a server's certificate.
 pub(super) const LIFE: time::Duration = time::Duration::days(365);
-/// Clocks jump; looking costs nothing.
-const LOOK: Duration = Duration::from_secs(60);
+/// It says that it ends so much later. A machine that was off for years and has no true time must still be reached, by clients that
+/// have; and the end protects nothing, as the key is only ever where the authority's is.
+pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
 
 /// A certificate with its key.
-pub(crate) struct Issued {
+pub(super) struct Issued {
     pub(super) certified: Arc<CertifiedKey>,
     pub(super) until: OffsetDateTime,
+    /// The authority as it was then.
+    pub(super) by: Arc<Roots>,
 }
 
 /// The certificate that this node shows now.
 #[derive(Clone)]
-pub(crate) struct Shown(Arc<RwLock<Arc<CertifiedKey>>>);
+pub(crate) struct Shown {
+    authority: Arc<Authority>,
+    held: Arc<Mutex<(Issued, watch::Receiver<ServerNames>)>>,
+}
 
 impl std::fmt::Debug for Shown {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -36,51 +42,40 @@ impl std::fmt::Debug for Shown {
 }
 
 impl Shown {
-    /// Issues the first certificate, and from now on another whenever it ages or its names change.
+    /// Issues the first certificate, and from now on another whenever it has aged, or its names or the authority have changed.
     pub(crate) fn start(
         authority: Arc<Authority>,
         mut names: watch::Receiver<ServerNames>,
     ) -> anyhow::Result<Self> {
-        let renewal = Renewal::of(LIFE);
-        let mut known = names.borrow_and_update().clone();
-        let mut issued = authority.issue(&known)?;
-        let shown = Self(Arc::new(RwLock::new(issued.certified.clone())));
-        let renewed = shown.clone();
-        tokio::spawn(async move {
-            loop {
-                tokio::select! {
-                    () = tokio::time::sleep(LOOK) => {}
-                    changed = names.changed() => if changed.is_err() { return },
-                }
-                let wanted = names.borrow_and_update().clone();
-                if wanted == known && !renewal.is_due(issued.until, OffsetDateTime::now_utc()) {
-                    continue;
-                }
-                match authority.issue(&wanted) {
-                    Ok(new) => {
-                        *renewed.0.write().unwrap_or_else(PoisonError::into_inner) =
-                            new.certified.clone();
-                        (known, issued) = (wanted, new);
-                    }
-                    Err(error) => {
-                        tracing::error!("cannot renew the server's certificate: {error:#}");
-                    }
-                }
-            }
-        });
-        Ok(shown)
+        let issued = authority.issue(&names.borrow_and_update())?;
+        Ok(Self { authority, held: Arc::new(Mutex::new((issued, names))) })
     }
 
-    /// The certificate alone.
+    /// The certificate that was shown last, alone.
     pub(crate) fn certificate(&self) -> CertificateDer<'static> {
-        let shown = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        shown.cert.first().cloned().unwrap_or_else(|| CertificateDer::from(Vec::new()))
+        let first = self.held().0.certified.cert.first().cloned();
+        first.unwrap_or_else(|| CertificateDer::from(Vec::new()))
+    }
+
+    fn renewed(&self) -> Arc<CertifiedKey> {
+        let (issued, names) = &mut *self.held();
+        if names.has_changed().unwrap_or_default() || !self.authority.is_fresh(issued) {
+            match self.authority.issue(&names.borrow_and_update()) {
+                Ok(new) => *issued = new,
+                Err(error) => tracing::error!("cannot renew the server's certificate: {error:#}"),
+            }
+        }
+        Arc::clone(&issued.certified)
+    }
+
+    fn held(&self) -> MutexGuard<'_, (Issued, watch::Receiver<ServerNames>)> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ResolvesServerCert for Shown {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.read().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(self.renewed())
     }
 }
 
@@ -154,18 +149,16 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn new_names_get_a_new_certificate() {
+    #[test]
+    fn new_names_and_age_get_a_new_certificate() {
         let authority = Arc::new(Authority::make(crate::authority::CLUSTER).expect("made"));
         let (sender, receiver) = watch::channel(names());
         let shown = Shown::start(authority, receiver).expect("issued");
-        let before = shown.certificate();
+        let is_renewed = || shown.certificate() != shown.renewed().cert[0];
+        assert!(!is_renewed());
         sender.send_modify(|names| names.others.push("n3".to_owned()));
-        let renewed = async {
-            while shown.certificate() == before {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(30), renewed).await.expect("renewed");
+        assert!(is_renewed() && !is_renewed());
+        shown.held().0.until -= LIFE;
+        assert!(is_renewed() && !is_renewed());
     }
 }

@@ -9,7 +9,6 @@ use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange, 
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::{LogOptions, NoPodStreams};
 use podium_api::{Pipeline, User, bootstrap};
-use podium_control::health::Timings;
 use podium_images::Images;
 use podium_init::os_image::OsVersion;
 use podium_init::protocol::SlotsStatus;
@@ -95,13 +94,14 @@ impl Rack {
     /// Switches a machine on.
     fn begin(&self, at: usize, trouble: &watch::Sender<Option<String>>) -> Starting {
         let runtime = runtime();
-        let options =
-            Options { state: self.disks[at].path().to_owned(), expect: self.expect, factor: 1 };
+        let state = self.disks[at].path().to_owned();
+        let options = Options { state, expect: self.expect, factor: 1, encrypts: true };
         let address = self.address(at);
         let meeting = Meeting {
             name: format!("n{}", at + 1),
             token: TOKEN.to_vec(),
             voter_token: None,
+            join_token: None,
             listen: address,
             addresses: watch::channel(vec![address.ip()]).1,
             listed: (0..self.disks.len()).map(|at| self.address(at)).collect(),
@@ -308,6 +308,7 @@ async fn start(
         slots: watch::channel(SlotsStatus::default()).1,
         keys: Vec::new(),
         config: 1,
+        member: None,
         note: disk.join("tried"),
     });
     let machine = ThisMachine {
@@ -316,13 +317,14 @@ async fn start(
         take_image: Box::new(|_, _, _| Box::pin(async { Err(Vec::new()) })),
         images: Images::open(disk.join("loaded"), podium_images::Config::default())
             .expect("images"),
+        hold: Box::new(|| unreachable!("nobody takes a backup")),
         metrics: Box::new(|_| Box::pin(async { Ok(String::new()) })),
         measure: Box::new(|_| Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })),
     };
     let copies =
         Copies { name: name.clone(), folder: disk.join("copies"), machines: directory.clone() };
     let sessions = Sessions {
-        directory,
+        names: podium_uplink::names::Names::follow(directory),
         voters: cluster.voters.clone(),
         desk: None,
         board: Board::new(&name, Timings::default(), clock, progress),
@@ -336,7 +338,7 @@ async fn start(
         let pods = joined.pods.parse().expect("a range");
         return (cluster, pipeline, joined.authority_pem, pods);
     }
-    let authority = Authority::obtain(&*store).await.expect("an authority").pem().to_owned();
+    let authority = Authority::obtain(&*store).await.expect("an authority").pem();
     let key = cluster.identity.key.public().to_vec();
     let enrolment = Enrolment { name, key, voter: true, may_vote: true, in_cloud: false };
     let pods = enrolment::enrol(&enrolment, &client, || store.local(), &trouble).await;
@@ -432,7 +434,7 @@ fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
     let told = runtime().block_on(async {
         let told = async {
             loop {
-                match operator::form(&TOKEN, &addresses, Pace::default()).await {
+                match operator::form(&TOKEN, None, &addresses, Pace::default()).await {
                     // They do not listen yet.
                     Err(OperatorError::Unreachable { .. }) => tokio::task::yield_now().await,
                     told => break told,
@@ -444,7 +446,7 @@ fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
     assert_eq!(told.into_iter().collect::<BTreeSet<_>>().len(), 2);
     rack.finish(starting);
     assert_eq!(rack.node(0).cluster.store.status().membership.members.len(), 2);
-    let form = operator::form(&TOKEN, &addresses, Pace::default());
+    let form = operator::form(&TOKEN, None, &addresses, Pace::default());
     let again = runtime().block_on(form).expect_err("they are in a cluster").to_string();
     assert!(again.contains("this machine belongs to cluster"), "{again}");
     rack.on(&[2], &all_good());

@@ -18,11 +18,12 @@ use tokio::sync::watch;
 
 use super::ranges::pipeline_config;
 use super::{Anew, STATE};
-use crate::authority::{Authority, front_proxy};
+use crate::addresses;
+use crate::authority::{Authority, Published, front_proxy};
 use crate::cluster::Cluster;
 use crate::credential::Keeper;
 use crate::directory::{self, Directory};
-use crate::enroller::Enroller;
+use crate::enroller::{self, Enroller};
 use crate::enrolment;
 use crate::metrics::voter::VoterMetrics;
 use crate::tokens;
@@ -35,8 +36,8 @@ pub(super) struct Membership {
     /// The same on a worker.
     pub(super) mirror: Option<Mirror>,
     pub(super) client: SharedClient,
-    /// The certificate that the API's servers are known by.
-    pub(super) authority_pem: String,
+    /// What the API's servers and tokens are known by.
+    pub(super) published: watch::Receiver<Published>,
     pub(super) directory: watch::Receiver<Directory>,
     pub(super) voter: Option<VoterParts>,
     pub(super) node_pods: Cidr,
@@ -63,9 +64,11 @@ impl VoterParts {
     }
 }
 
-fn any_voter(cluster: &Cluster) -> AnyVoter {
-    let (peers, voters) = (Arc::clone(&cluster.peers), cluster.voters.clone());
-    AnyVoter { peers, voters, turn: AtomicUsize::new(0) }
+pub(super) fn any_voter(cluster: &Cluster) -> AnyVoter {
+    let (way, voters) = (Arc::clone(&cluster.uplink), cluster.voters.clone());
+    // So that not all follow the same.
+    let first = cluster.identity.key.fingerprint().0[0];
+    AnyVoter { way, voters, turn: AtomicUsize::new(first.into()) }
 }
 
 /// A machine with a replica: it has the API, and gives itself its place.
@@ -94,13 +97,20 @@ pub(super) async fn voter(
     let in_cloud = config.cluster.external_cloud;
     let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
     let authority = Arc::new(Authority::obtain(&*state).await?);
+    tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
     tokens::prepare(Arc::clone(&state)).await;
     let node_pods = enrolment::enrol(&enrolment, &client, || state.local(), no_place).await;
     let directory = directory::follow(Arc::clone(&state), &cluster.voters);
+    tokio::spawn(enroller::found_token(pipeline.clone()));
+    tokio::spawn(addresses::prove(
+        Arc::clone(&state),
+        Arc::clone(&client),
+        Arc::clone(&cluster.peers),
+    ));
     let admission = Enroller {
         pipeline: pipeline.clone(),
         cluster: cluster.id,
-        authority_pem: authority.pem().to_owned(),
+        authority_pem: authority.pem(),
         voters: cluster.voters.clone(),
         in_cloud,
     };
@@ -108,7 +118,7 @@ pub(super) async fn voter(
     let _ = cluster.former.join_handler.set(Arc::new(admission));
     let place = Joined {
         cluster: cluster.id,
-        authority_pem: authority.pem().to_owned(),
+        authority_pem: authority.pem(),
         pods: node_pods.to_string(),
         voters: Vec::new(),
     };
@@ -118,11 +128,11 @@ pub(super) async fn voter(
     tokio::spawn(async move {
         held.send_replace(Some(seating.hold(&member, &others, place).await));
     });
-    let authority_pem = authority.pem().to_owned();
+    let published = Published::at_first(&authority.pem()).follow(Arc::clone(&state));
     let aggregator = Aggregator::new(pipeline.clone());
     let metrics = VoterMetrics::start(Arc::clone(&state));
     let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, metrics, anew });
-    Ok(Membership { state, mirror: None, client, authority_pem, directory, voter, node_pods })
+    Ok(Membership { state, mirror: None, client, published, directory, voter, node_pods })
 }
 
 /// A machine without: it follows its share of the state from some voter, and calls some voter.
@@ -137,9 +147,9 @@ pub(super) fn worker(
     let directory = directory::follow(Arc::clone(&state), &cluster.voters);
     let dial = Arc::new(any_voter(cluster));
     let client: SharedClient = Arc::new(Remote::new(dial.clone()));
-    let identity = Path::new(STATE).join("identity");
-    let keeper = Keeper::new(&identity, name, &joined.authority_pem, dial.clone());
-    tokio::spawn(async move { keeper.run(watch::Sender::new(None)).await });
+    let at_first = Published::at_first(&joined.authority_pem);
+    let published = at_first.clone().follow(Arc::clone(&state));
+    tokio::spawn(keep_credential(name.to_owned(), at_first, Arc::clone(&state), dial.clone()));
     let mut hearsay =
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
     let (members, told) = watch::channel(MemberList::default());
@@ -158,9 +168,21 @@ pub(super) fn worker(
         state,
         mirror: Some(mirror),
         client,
-        authority_pem: joined.authority_pem.clone(),
+        published,
         directory,
         voter: None,
         node_pods: pods,
     })
+}
+
+/// Once the state is there: the authority may be another than when this machine joined.
+async fn keep_credential(
+    name: String,
+    at_first: Published,
+    state: Arc<dyn StoreHandle>,
+    dial: Arc<dyn worker::Dial>,
+) {
+    crate::follow::first_known(&*state).await;
+    let identity = Path::new(STATE).join("identity");
+    Keeper::new(&identity, &name, at_first.follow(state), dial).run(watch::Sender::new(None)).await;
 }

@@ -9,16 +9,16 @@ use podium_api::tokens::ISSUER;
 use podium_dataplane::FamilyConfig;
 use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;
+use podium_types::kinds::podium::pod_network::NODE_PREFIX;
 
 /// The cluster's DNS is the tenth address of services.
 const DNS_OFFSET: u32 = 10;
-/// Each node's part of the pod network: 253 pods, more than a machine takes.
-const NODE_PREFIX_LENGTH: u8 = 24;
 
 /// Addresses that follow from the config, and from the node's place in the cluster.
 #[derive(Clone, Copy)]
 pub(super) struct Ranges {
     pub(super) node_pods: Cidr,
+    /// What the pod network is at least: the store says whether it is more.
     pub(super) cluster_pods: Cidr,
     pub(super) services: Cidr,
     /// The node's own address among its pods.
@@ -36,7 +36,7 @@ impl Ranges {
         );
         Ok(Self {
             node_pods,
-            cluster_pods: config.cluster.pod_cidr.network(),
+            cluster_pods: around(config.cluster.pod_cidr, node_pods),
             services,
             node: Ipv4Addr::from(pods_first + 1),
             kubernetes: Ipv4Addr::from(services_first + 1),
@@ -49,6 +49,13 @@ impl Ranges {
         let Self { node_pods, cluster_pods, services, dns, .. } = self;
         FamilyConfig { node_pods, cluster_pods, services, dns: Some(dns.into()) }
     }
+}
+
+/// The smallest network that holds the config's and the node's part. A node that has got its part from a larger one knows so much.
+fn around(first: Cidr, part: Cidr) -> Cidr {
+    let lengths = (0..=first.prefix_length).rev();
+    let mut larger = lengths.map(|length| Cidr::new(first.address, length).network());
+    larger.find(|network| network.contains(part.address)).unwrap_or(first)
 }
 
 fn first(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
@@ -69,7 +76,7 @@ pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<Pipeline
         reserved: vec![Ipv4Addr::from(services_first + DNS_OFFSET)],
         pods: Some(PodRange {
             cidr: ApiCidr::new(Ipv4Addr::from(pods_first), pods.prefix_length),
-            node_prefix: NODE_PREFIX_LENGTH.max(pods.prefix_length),
+            node_prefix: NODE_PREFIX.max(pods.prefix_length),
         }),
         store_bytes: u64::from(config.cluster.store_mib) * 1024 * 1024,
         pod_security: match config.cluster.pod_security {

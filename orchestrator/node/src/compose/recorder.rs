@@ -40,8 +40,8 @@ impl Parts {
             let agent = agent.clone();
             Box::pin(async move { agent.usage(depth).await })
         });
-        let machine =
-            ThisMachine { name, recorder: folder.to_owned(), take_image, images, measure, metrics };
+        let (recorder, hold) = (folder.to_owned(), self.start_holder());
+        let machine = ThisMachine { name, recorder, take_image, images, measure, metrics, hold };
         (Arc::new(copies), Arc::new(machine))
     }
 

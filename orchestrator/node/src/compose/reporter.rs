@@ -106,9 +106,12 @@ fn standing(checkup: &Checkup) -> Option<(String, Vec<String>)> {
     let (parts, directory) = (checkup.parts.get()?, checkup.directory.get()?.borrow());
     let view = parts.state.local();
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
-    let missing = voters
-        .filter(|name| **name != parts.name && !crate::health::is_ready(&view, name))
-        .cloned()
-        .collect();
+    let board = checkup.board.get()?;
+    // A worker is told no conditions of other nodes, but it beats to every voter.
+    let is_there = |name: &str| match parts.mirror {
+        Some(_) => board.silence_of(name) < board.timings().silence,
+        None => health::is_ready(&view, name),
+    };
+    let missing = voters.filter(|name| **name != parts.name && !is_there(name)).cloned().collect();
     Some((if parts.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
 }

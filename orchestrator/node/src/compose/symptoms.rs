@@ -35,9 +35,11 @@ impl Parts {
             dns: Arc::clone(&self.dns),
             config: self.machine.config.clone(),
             agent,
+            store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
         };
         let (found, findings) = watch::channel(Vec::new());
         let limit = symptoms.neighbours.limit();
+        self.step_back_when_failing(findings.clone());
         tokio::spawn(symptoms.run(found));
         (findings, limit)
     }

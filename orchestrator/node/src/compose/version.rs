@@ -19,18 +19,18 @@ impl Parts {
         &self,
         progress: &Arc<Progress>,
         overlay: watch::Receiver<bool>,
-    ) -> anyhow::Result<health::Parts> {
+    ) -> health::Parts {
         let addresses = self.machine.addresses.clone();
-        Ok(health::Parts {
+        health::Parts {
             name: self.name.clone(),
             state: Arc::clone(&self.state),
             mirror: self.mirror.clone(),
             client: Arc::clone(&self.client),
             progress: Arc::clone(progress),
             overlay,
-            api: ApiDoor::new(&self.authority_pem, addresses, API_PORT)?,
+            api: ApiDoor::new(self.published.clone(), addresses, API_PORT),
             names: SocketAddr::from((self.ranges.dns, 53)),
-        })
+        }
     }
 
     /// Follows the order for the version that this machine should have; on a voter also the channel of new ones.
@@ -58,6 +58,7 @@ impl Parts {
             slots: self.machine.slots.clone(),
             keys,
             config: self.config.level,
+            member: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
             note: Path::new(STATE).join("os").join("tried"),
         });
         tokio::spawn(Arc::clone(&os).run(registered));

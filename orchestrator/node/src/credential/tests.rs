@@ -5,7 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use futures::future::BoxFuture;
 use podium_api::auth::certificate::AdminKey;
-use podium_api::http::{Server, TlsParts, serve as serve_api, tls_config};
+use podium_api::http::{
+    Rotation as _, RotationOrder, Server, TlsParts, serve as serve_api, tls_config,
+};
 use podium_api::patch::Patch;
 use podium_api::pipeline::{Config, DeleteOptions, WriteOptions};
 use podium_api::seams::{SystemClock, SystemIds};
@@ -25,7 +27,7 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
-use crate::authority::{Authority, ServerNames, Shown};
+use crate::authority::{Authority, Orders, ServerNames, Shown};
 use crate::worker::{NodeService, Session, Visitor, serve};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -34,6 +36,7 @@ const DAY: time::Duration = time::Duration::DAY;
 /// A voter, and the way of the node `n4` to it.
 struct Voter {
     desk: NodeService,
+    authority: Arc<Authority>,
     api: SocketAddr,
 }
 
@@ -95,8 +98,8 @@ impl Voter {
         let server = Server::new(pipeline.clone(), Arc::new(NoPodStreams));
         tokio::spawn(serve_api(listener, acceptor, server, admin, std::future::pending()));
         let members = watch::Sender::default().subscribe();
-        let desk = NodeService { pipeline, members, authority };
-        let voter = Arc::new(Self { desk, api });
+        let desk = NodeService::start(pipeline, members, authority.clone());
+        let voter = Arc::new(Self { desk, authority, api });
         voter.furnish().await;
         voter
     }
@@ -134,13 +137,14 @@ impl Voter {
     }
 
     fn keeper(self: &Arc<Self>, identity: &TempDir) -> Keeper {
-        Keeper::new(identity.path(), "n4", self.desk.authority.pem(), Arc::clone(self) as _)
+        let published = watch::channel(Published::at_first(&self.authority.pem())).1;
+        Keeper::new(identity.path(), "n4", published, Arc::clone(self) as _)
     }
 
     /// Asks the API with the certificate and key in `pem`, or with none.
     async fn ask(&self, pem: Option<&str>, line: &str, body: &Value) -> io::Result<Answer> {
         let mut roots = RootCertStore::empty();
-        roots.add(self.desk.authority.der().expect("a certificate")).expect("an authority");
+        roots.add(self.authority.der().expect("a certificate")).expect("an authority");
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -324,8 +328,8 @@ async fn who_has_no_certificate_of_this_cluster_that_is_not_over_gets_nothing() 
             authority.certify_until("n4", &[4], request.der(), until).expect("certified");
         certificate + &key.serialize_pem()
     };
-    assert_eq!(ask(Some(&by(&voter.desk.authority, 1))).await.expect("an answer").code, 200);
-    ask(Some(&by(&voter.desk.authority, -1))).await.expect_err("it is over");
+    assert_eq!(ask(Some(&by(&voter.authority, 1))).await.expect("an answer").code, 200);
+    ask(Some(&by(&voter.authority, -1))).await.expect_err("it is over");
     let stranger = Authority::obtain(&EphemeralStore::default()).await.expect("an authority");
     ask(Some(&by(&stranger, 1))).await.expect_err("of another cluster");
 }
@@ -402,6 +406,29 @@ async fn a_credential_is_renewed_before_it_is_over_and_after() {
 }
 
 #[tokio::test]
+async fn a_credential_that_came_while_the_clock_was_behind_is_renewed_when_that_jumps_past_it() {
+    let voter = Voter::start().await;
+    let identity = tempfile::tempdir().expect("a folder");
+    let (ahead, days) = watch::channel(-7_i32);
+    let mut keeper = voter.keeper(&identity);
+    keeper.now = Box::new(move || OffsetDateTime::now_utc() + DAY * *days.borrow());
+    keeper.pace.look = Duration::from_millis(1);
+    let (held, mut told) = watch::channel(None);
+    let running = tokio::spawn(keeper.run(held));
+    timeout(LIMIT, told.wait_for(Option::is_some)).await.expect("in time").expect("it runs");
+    let pair = || std::fs::read_to_string(identity.path().join("api/node.pem")).expect("it");
+    let before = pair();
+    ahead.send_replace(100);
+    let renewed = async {
+        while pair() == before {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(LIMIT, renewed).await.expect("in time");
+    running.abort();
+}
+
+#[tokio::test]
 async fn what_is_no_credential_of_this_node_is_made_anew() {
     let voter = Voter::start().await;
     let (identity, good) = credential(&voter).await;
@@ -420,11 +447,33 @@ async fn what_is_no_credential_of_this_node_is_made_anew() {
         std::fs::write(identity.path().join("api/node.pem"), bad).expect("written");
         assert!(keeper.read().is_none(), "{why}");
     }
-    let authority = voter.desk.authority.pem();
+    let authority = &voter.authority.pem();
     assert!(Held::parse(&good, "n4", authority).is_ok());
     let another = Held::parse(&good, "n5", authority).expect_err("of n4");
     assert!(matches!(another, Unfit::AnotherNode(name) if name == "system:node:n4"));
     let stranger = Authority::obtain(&EphemeralStore::default()).await.expect("an authority");
-    let another = Held::parse(&good, "n4", stranger.pem()).expect_err("of another cluster");
+    let another = Held::parse(&good, "n4", &stranger.pem()).expect_err("of another cluster");
     assert!(matches!(another, Unfit::AnotherAuthority));
+}
+
+#[tokio::test]
+async fn a_credential_follows_the_authority() {
+    let voter = Voter::start().await;
+    let identity = tempfile::tempdir().expect("a folder");
+    let (authority, store) = (Arc::clone(&voter.authority), voter.desk.pipeline.store().clone());
+    let (publish, published) = watch::channel(Published::at_first(&authority.pem()));
+    let keeper = || Keeper::new(identity.path(), "n4", published.clone(), voter.clone());
+    let running = tokio::spawn(keeper().run(watch::Sender::new(None)));
+    let is_kept = async || {
+        while keeper().read().is_none() {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(LIMIT, is_kept()).await.expect("in time");
+    let orders = Orders { store, authority, configured: AdminKey(vec![1]) };
+    orders.carry_out(RotationOrder::Authority { overlap: None }).await.expect("another");
+    publish.send_replace(Published::at_first(&orders.authority.pem()));
+    assert!(keeper().read().is_none());
+    timeout(LIMIT, is_kept()).await.expect("in time");
+    running.abort();
 }

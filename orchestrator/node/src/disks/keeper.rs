@@ -17,6 +17,7 @@ use podium_disks::{Disks, Order};
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, AllotmentStatus};
+use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 use podium_types::{Machine, ObjectKey, Step};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -149,7 +150,9 @@ impl Keeper {
     fn task(&self, allotment: &Allotment) -> Option<Task> {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
-        order::task(allotment, !missing)
+        // The loop of that volume makes the file, when its copy is fit for it.
+        let is_awaited = missing && allotment.spec.source.starts_with(SOURCE_PREFIX);
+        order::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Make))
     }
 
     /// Gives the status, if it is another afterwards. Blocks.
@@ -157,7 +160,8 @@ impl Keeper {
         let (task, spec) = (self.task(allotment)?, &allotment.spec);
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let (bytes, block, snapshot) = (spec.bytes, spec.block, spec.snapshot);
-        let order = Order { name, bytes, block, snapshot, disk: &spec.disk, source: &spec.source };
+        let (disk, source) = (&*spec.disk, &*spec.source);
+        let order = Order { name, bytes, block, snapshot, copy: false, disk, source };
         let done = match (task, &spec.nfs) {
             (Task::Miss | Task::Find, _) | (Task::Grow, Some(_)) => Ok(bytes),
             (Task::Make | Task::Erase, Some(server)) => {

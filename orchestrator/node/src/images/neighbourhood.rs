@@ -1,56 +1,47 @@
 //! Which other machines are asked for the layers of an image: a few of those whose Node lists it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
+use podium_api::client::SharedClient;
+use podium_api::share::lenders;
 use podium_images::{Digest, Neighbour, Reference};
 use podium_peer::{Peers, Protocol};
 use podium_store::StoreHandle;
-use podium_types::ObjectKey;
-use podium_types::kind::resources;
-use podium_types::object::{self, list_at};
-use serde_json::Value;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::directory::Directory;
 use crate::lending;
 use crate::streams::proxy;
 
-/// Each that is busy or has no room for lending is one more handshake before the registry is asked.
-const ASKED: usize = 3;
+/// A voter that takes longer keeps no pull waiting.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The other machines.
 pub(crate) struct Neighbourhood {
     /// This machine's name.
     pub(crate) name: String,
+    pub(crate) client: SharedClient,
     pub(crate) state: Arc<dyn StoreHandle>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) directory: watch::Receiver<Directory>,
 }
 
 impl Neighbourhood {
-    /// Those that come next by name, so that not all ask the same.
-    pub(super) fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn Neighbour>> {
-        let (state, prefix) = (self.state.local(), ObjectKey::prefix(&resources::NODES, None));
-        let (own, listed) = (format!("{prefix}{}", self.name), format!("\"{image}\""));
-        let later = state.range(&prefix).filter(|it| *it.key > *own);
-        let others = later.chain(state.range(&prefix).take_while(|it| *it.key < *own));
-        // Searching the text of thousands is much cheaper than reading it.
-        let having =
-            others.filter(|it| str::from_utf8(&it.value).is_ok_and(|text| text.contains(&listed)));
-        let nodes = having.filter_map(|it| serde_json::from_slice::<Value>(&it.value).ok());
-        let machine = |node: Value| -> Box<dyn Neighbour> {
-            Box::new(Machine { name: object::name(&node).to_owned(), among: Arc::clone(self) })
-        };
-        nodes.filter(is_ready).take(ASKED).map(machine).collect()
+    /// A worker that holds only digests of the others asks a voter.
+    pub(super) async fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn Neighbour>> {
+        let image = image.to_string();
+        let mut names = lenders(&self.state.local(), &self.name, &image);
+        if names.is_empty() {
+            names = timeout(PATIENCE, self.client.lenders(&image)).await.unwrap_or_default();
+        }
+        let machine =
+            |name| -> Box<dyn Neighbour> { Box::new(Machine { name, among: Arc::clone(self) }) };
+        names.into_iter().map(machine).collect()
     }
-}
-
-fn is_ready(node: &Value) -> bool {
-    list_at(node, &["status", "conditions"])
-        .iter()
-        .any(|it| it["type"] == "Ready" && it["status"] == "True")
 }
 
 struct Machine {

@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use podium_api::machines::{
     BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
 };
+use podium_api::streams::Connection;
 use podium_api::{Status, audit};
 use podium_images::Images;
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
@@ -40,6 +41,9 @@ pub(crate) type Measure = dyn Fn(Depth) -> BoxFuture<'static, io::Result<Summary
 pub(crate) type Metrics =
     dyn Fn(MetricsPage) -> BoxFuture<'static, io::Result<String>> + Send + Sync;
 
+/// Begins a session about a backup.
+pub(crate) type Hold = dyn Fn() -> Connection + Send + Sync;
+
 /// This machine.
 pub(crate) struct ThisMachine {
     /// Its name.
@@ -54,6 +58,8 @@ pub(crate) struct ThisMachine {
     pub(crate) measure: Box<Measure>,
     /// Who has its metrics.
     pub(crate) metrics: Box<Metrics>,
+    /// Its part in backups.
+    pub(crate) hold: Box<Hold>,
 }
 
 impl MachineStreams for ThisMachine {
@@ -102,6 +108,10 @@ impl MachineStreams for ThisMachine {
                     .map_err(|error| Status::bad_request(format!("{error:#}"))),
             }
         })
+    }
+
+    fn backups<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(ready(Ok((self.hold)())))
     }
 
     fn usage<'a>(&'a self, _: &'a str, depth: Depth) -> BoxFuture<'a, Result<Summary, Status>> {

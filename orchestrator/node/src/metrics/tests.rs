@@ -6,6 +6,7 @@ use podium_api::http::Server;
 use podium_api::pipeline::Config;
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::NoPodStreams;
+use podium_control::driver::Backlog;
 use podium_lead::Attempts;
 use podium_shipper::{Folders, Tallies};
 use podium_store::{
@@ -93,30 +94,23 @@ async fn every_metric_that_the_dashboard_asks_for_is_served_under_its_job() {
 #[tokio::test]
 async fn the_leader_tells_which_pods_wait_for_its_scheduler_and_what_that_has_tried() {
     let store = store();
-    let refused = json!([{"type": "PodScheduled", "reason": "Unschedulable"}]);
-    let pods = [
-        (json!({"schedulerName": "default-scheduler"}), json!([])),
-        (json!({"schedulerName": "packing-scheduler"}), refused.clone()),
-        (json!({"schedulerName": "default-scheduler"}), refused),
-        (json!({"schedulerName": "default-scheduler", "nodeName": "n1"}), json!([])),
-        (json!({"schedulerName": "another"}), json!([])),
-    ];
-    let put = |(name, (spec, conditions)): (usize, (Value, Value))| {
-        let pod = json!({"spec": spec, "status": {"phase": "Pending", "conditions": conditions}});
+    let put = |name: usize| {
         let key = podium_types::ObjectKey::new(
             podium_types::kind::resources::PODS,
             "a",
             name.to_string(),
         );
-        Operation::Put { key: key.storage_key().into(), value: pod.to_string().into() }
+        Operation::Put { key: key.storage_key().into(), value: json!({}).to_string().into() }
     };
-    let operations = pods.into_iter().enumerate().map(put).collect();
+    let operations = (0..5).map(put).collect();
     let all = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
     store.transact(all).await.expect("committed");
     let (metrics, time) = (VoterMetrics::start(store.clone()), Duration::from_secs(1));
+    metrics.backlog(Backlog { keys: 7, pods: [1, 0, 2], behind: time * 9, untold: 0 });
     metrics.scheduled(Attempts { scheduled: 3, unschedulable: 2, failed: 0, time });
     let text = of_voter(&store, metrics).await;
     for line in [
+        "podium_controllers_behind_seconds 9",
         "scheduler_pending_pods{queue=\"active\"} 1",
         "scheduler_pending_pods{queue=\"gated\"} 0",
         "scheduler_pending_pods{queue=\"unschedulable\"} 2",

@@ -4,14 +4,10 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use podium_api::http::MoreMetrics;
-use podium_control::scheduler;
+use podium_control::driver::Backlog;
 use podium_lead::Attempts;
 use podium_store::{StoreHandle, View};
 use podium_telemetry::{Histogram, Page};
-use podium_types::ObjectKey;
-use podium_types::kind::resources;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 /// Between two looks at an election, which is mostly over by the first.
 const ELECTION: Duration = Duration::from_millis(200);
@@ -38,6 +34,8 @@ struct Counts {
     /// The terms that were seen to have a leader, and the last of them.
     leaders: u64,
     term: Option<u64>,
+    /// As it was when this voter last led.
+    backlog: Backlog,
 }
 
 impl VoterMetrics {
@@ -65,6 +63,10 @@ impl VoterMetrics {
         }
     }
 
+    pub(crate) fn backlog(&self, backlog: Backlog) {
+        self.counts().backlog = backlog;
+    }
+
     /// Says whether there is one.
     fn look_for_leader(&self) -> bool {
         let status = self.store.status();
@@ -83,8 +85,9 @@ impl VoterMetrics {
 
 impl MoreMetrics for VoterMetrics {
     fn write(&self, page: &mut Page, state: &View) {
+        crate::backup::write_metrics(page, state);
         self.look_for_leader();
-        let Counts { attempts, leaders, .. } = *self.counts();
+        let Counts { attempts, leaders, backlog, .. } = *self.counts();
         let syncs = *SYNCS.lock().unwrap_or_else(PoisonError::into_inner);
         page.counter("etcd_server_leader_changes_seen_total", "Leaders, with the first.");
         page.count(&[], leaders);
@@ -96,58 +99,19 @@ impl MoreMetrics for VoterMetrics {
         let help = "For each of them, the pass in which it was tried, with its writes.";
         page.histogram("scheduler_scheduling_attempt_duration_seconds", help);
         results().for_each(|(result, times)| page.times(&[("result", result)], times));
+        super::volumes::write(page, state, self.store.standing().leads);
         // So that a sum over all voters is right.
-        let pending = if self.store.standing().leads { pending(state) } else { [0; 3] };
+        let Backlog { keys, pods, behind, .. } =
+            if self.store.standing().leads { backlog } else { Backlog::default() };
+        page.gauge("podium_controllers_queued_keys", "Objects that wait to be looked at.");
+        page.count(&[], keys as u64);
+        page.gauge("podium_controllers_behind_seconds", "How long the oldest work has waited.");
+        page.count(&[], behind.as_secs());
+        page.counter("podium_controllers_untold_events_total", "Normal Events that were left out.");
+        page.count(&[], backlog.untold);
         page.gauge("scheduler_pending_pods", "Pods without a node; told by who leads.");
-        for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pending) {
-            page.count(&[("queue", queue)], pods);
+        for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pods) {
+            page.count(&[("queue", queue)], pods as u64);
         }
     }
-}
-
-/// As little of a pod as tells whether it waits: all of them are read.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Pod {
-    spec: Spec,
-    status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Spec {
-    node_name: String,
-    scheduler_name: String,
-    scheduling_gates: Vec<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    phase: String,
-    conditions: Vec<Condition>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Condition {
-    reason: String,
-}
-
-/// How many pods of our schedulers are yet to be tried, have gates, and fit nowhere.
-fn pending(state: &View) -> [u64; 3] {
-    let is_ours = |name: &str| {
-        let profile = ObjectKey::new(resources::SCHEDULER_PROFILES, "", name).storage_key();
-        [scheduler::NAME, scheduler::PACKING].contains(&name) || state.get(&profile).is_some()
-    };
-    let mut queues = [0; 3];
-    for record in state.range(&ObjectKey::prefix(&resources::PODS, None)) {
-        let Ok(Pod { spec, status }) = serde_json::from_slice(&record.value) else { continue };
-        if spec.node_name.is_empty() && status.phase == "Pending" && is_ours(&spec.scheduler_name) {
-            let fits_nowhere = status.conditions.iter().any(|it| it.reason == "Unschedulable");
-            let is_gated = !spec.scheduling_gates.is_empty();
-            queues[if is_gated { 1 } else { 2 * usize::from(fits_nowhere) }] += 1;
-        }
-    }
-    queues
 }

@@ -8,22 +8,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use jiff::{SignedDuration, Timestamp};
 use podium_api::client::SharedClient;
+use podium_api::pipeline::joining::{WAITING_MAX, waiting};
 use podium_init::config::document;
 use podium_init::maintenance::{Answer, Ask, CALL, Description};
+use podium_peer::JoinToken;
 use podium_peer::setup::{self, End, PORT};
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::{MachineSpec, Newcomer};
-use podium_types::{Machine, ObjectKey, Step};
-use serde_json::json;
+use podium_types::{ObjectKey, Step, object, time};
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::{IMAGE, datagrams, first_v4};
 
-/// More Machines that wait are nobody's new servers, and the store is not a stranger's to fill.
-const WAITING_MAX: usize = 64;
+/// Of the token that a machine is given: it installs itself in minutes, and may stop at its firmware's menu afterwards.
+const TOKEN_LIFE: SignedDuration = SignedDuration::from_hours(24);
 /// Of what a machine says of its hardware.
 const HARDWARE_LETTERS_MAX: usize = 1000;
 /// After a call, in which the same machine is not heard.
@@ -109,10 +114,13 @@ impl Desk {
         let known = self.client.get(&key).await?;
         let spec =
             known.as_ref().map(|it| serde_json::from_value(it["spec"].clone())).transpose()?;
-        match plan(spec.as_ref(), &seen, || self.waiting()) {
+        match plan(spec.as_ref(), &seen, || waiting(&self.state.local())) {
             Next::Nothing => return Ok(()),
             Next::Note => tracing::info!("{name:?} at {} waits for approval", seen.address),
-            Next::Admit => match self.admit(end, address, &name, &seen.fingerprint).await? {
+            Next::Admit => match self
+                .admit(end, address, known.as_ref().unwrap_or(&Value::Null), &seen.fingerprint)
+                .await?
+            {
                 None => return Ok(()),
                 refusal => seen.refusal = refusal,
             },
@@ -141,18 +149,26 @@ impl Desk {
         &self,
         end: &End,
         address: SocketAddr,
-        name: &str,
+        machine: &Value,
         fingerprint: &str,
     ) -> anyhow::Result<Option<String>> {
+        let name = object::name(machine);
         let own = first_v4(&self.addresses).context("this machine has no address")?;
         let config = document::for_newcomer(&self.config, name, own.into());
-        let text = config.context("the config boots nobody")?.to_yaml()?;
+        let (mut config, mut secret) = (config.context("the config boots nobody")?, [0; 32]);
+        getrandom::fill(&mut secret)?;
+        config.cluster.join_token = Some(URL_SAFE_NO_PAD.encode(secret));
+        let text = config.to_yaml()?;
         let image = tokio::fs::read(IMAGE).await?;
         let asks = [
             (Ask::Image { bytes: image.len() as u64 }, image.as_slice()),
             (Ask::Config { text, dry_run: false }, &[]),
         ];
         for (ask, bytes) in asks {
+            if matches!(ask, Ask::Config { .. }) {
+                let object = token_for(machine, &JoinToken::new(&secret), Timestamp::now());
+                self.client.call(Step::Create { resource: resources::JOIN_TOKENS, object }).await?;
+            }
             match setup::ask(end.reach(address, fingerprint).await?, &ask, bytes).await? {
                 Answer::Done(said) => tracing::info!("{name} is approved, and {}", plain(&said)),
                 Answer::Refused(why) => return Ok(Some(plain(&why))),
@@ -161,14 +177,18 @@ impl Desk {
         }
         Ok(None)
     }
+}
 
-    fn waiting(&self) -> usize {
-        let view = self.state.local();
-        let machines = ObjectKey::prefix(&resources::MACHINES, None);
-        let all = view.range(&machines);
-        let all = all.filter_map(|record| serde_json::from_slice::<Machine>(&record.value).ok());
-        all.filter(|machine| machine.spec.waits()).count()
-    }
+/// What lets this one machine in, however old the config's token is. It goes with the Machine.
+fn token_for(machine: &Value, token: &JoinToken, now: Timestamp) -> Value {
+    let (name, uid) = (object::name(machine), object::uid(machine));
+    let owner = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "name": name, "uid": uid});
+    let end = time::print_time(now.checked_add(TOKEN_LIFE).unwrap_or(now));
+    json!({
+        "apiVersion": "podium.dev/v1", "kind": "JoinToken",
+        "metadata": {"generateName": "netboot-", "ownerReferences": [owner]},
+        "spec": {"publicKey": STANDARD.encode(token.public()), "uses": 1, "expires": end},
+    })
 }
 
 fn hardware(description: &Description) -> String {

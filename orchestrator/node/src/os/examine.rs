@@ -17,6 +17,8 @@ pub(crate) struct Examined {
     pub(crate) digest: String,
     /// Why it would not boot, if it would not.
     pub(crate) damage: Option<String>,
+    /// The feature level of the store that it reads; 0 if it does not say.
+    pub(crate) store_level: u32,
 }
 
 /// A section with a digest of its own.
@@ -35,6 +37,7 @@ pub(crate) fn examine(mut image: impl Read) -> io::Result<Examined> {
         Ok(parts) => (parts, None),
         Err(error) => (Vec::new(), Some(error.to_string())),
     };
+    let store_level = Manifest::read(&piece).map_or(0, |manifest| manifest.store);
     let (mut whole, mut at) = (Context::new(&SHA256), 0);
     while !piece.is_empty() {
         whole.update(&piece);
@@ -51,7 +54,7 @@ pub(crate) fn examine(mut image: impl Read) -> io::Result<Examined> {
         }
     }
     let digest = Digest::from_bytes(whole.finish().as_ref()).to_string();
-    Ok(Examined { digest, damage })
+    Ok(Examined { digest, damage, store_level })
 }
 
 fn parts(head: &[u8]) -> Result<Vec<Part>, NotAnImage> {
@@ -113,10 +116,11 @@ pub(super) mod tests {
     #[test]
     fn image_that_is_cut_or_changed_is_seen_to_be_damaged() {
         let version = OsVersion { major: 0, minor: 2, patch: 0 };
-        let whole = image(&Manifest { version, ..Manifest::default() });
+        let whole = image(&Manifest { version, store: 7, ..Manifest::default() });
         let damage = |bytes: &[u8]| examine(bytes).expect("read").damage;
         let examined = examine(whole.as_slice()).expect("read");
-        assert_eq!(examined, Examined { digest: Digest::of(&whole).to_string(), damage: None });
+        let digest = Digest::of(&whole).to_string();
+        assert_eq!(examined, Examined { digest, damage: None, store_level: 7 });
         let kernel = Some("its section .linux is damaged".to_owned());
         assert_eq!(damage(&whole[..whole.len() - 1]), kernel);
         let mut changed = whole.clone();

@@ -74,7 +74,7 @@ pub(crate) async fn receive(
         return Err(NotTaken::Refused(refusals));
     }
     let file = keep(head, body, machine, folder).await?;
-    let (Examined { digest, damage }, file) = examined(file).await.map_err(broken)?;
+    let (Examined { digest, damage, .. }, file) = examined(file).await.map_err(broken)?;
     if digest != image.digest {
         let found = format!("the image is {digest}, and {} was asked for", image.digest);
         return Err(refusal("digest", found, "get it again, or name its own digest").into());

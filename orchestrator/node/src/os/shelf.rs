@@ -22,6 +22,8 @@ pub(crate) struct Shelf {
     pub(crate) failed: Option<String>,
     /// The largest image that can be put beside them.
     pub(crate) free_bytes: u64,
+    /// The feature level of the store that all of them read; none while no slot is known.
+    pub(crate) store_level: Option<u32>,
 }
 
 /// What the files are that have been read: of their versions and lengths. Who writes one forgets what was there before.
@@ -43,10 +45,11 @@ pub(crate) fn look(status: &SlotsStatus, running: OsVersion, known: &mut Known) 
     };
     shelf.free_bytes = partition.free_bytes();
     for slot in partition.slots() {
-        let Examined { digest, damage } = known
+        let Examined { digest, damage, store_level } = known
             .entry((slot.version, slot.bytes))
             .or_insert_with(|| read(&partition, slot))
             .clone();
+        shelf.store_level = shelf.store_level.into_iter().chain([store_level]).min();
         if slot.version == running {
             let on_trial = (!status.blessed).then(|| format!("{running} is not blessed yet"));
             shelf.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
@@ -67,6 +70,7 @@ fn read(partition: &Partition, slot: &Slot) -> Examined {
     let examined = examined.and_then(|file| Ok(examine(file)?));
     examined.unwrap_or_else(|error| Examined {
         digest: String::new(),
+        store_level: 0,
         damage: Some(format!("it cannot be read: {error:#}")),
     })
 }

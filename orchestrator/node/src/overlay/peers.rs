@@ -3,6 +3,8 @@
 //! A peer is a Machine with a Node of the same name: the Node has the part of the pod addresses, the Machine the way to it.
 //! What one machine says must not harm the way to another: a range outside the cluster's pod addresses, or one that this
 //! node or another peer has, is ignored and named.
+//!
+//! Of ten thousand machines, some say something new at every moment. Only what a way depends on is kept, so most of it is no news.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,13 +29,58 @@ const LEAST_LIMIT_BYTES: u32 = 1280;
 pub(super) struct Peers {
     own: String,
     node_pods: Cidr,
-    cluster_pods: Cidr,
+    /// As it is now.
+    pub(super) cluster_pods: Cidr,
     /// For machines that publish no endpoint.
     port: u16,
     /// Whether the tunnels learn where a peer is.
     roaming: bool,
-    machines: BTreeMap<String, Machine>,
-    nodes: BTreeMap<String, Node>,
+    machines: BTreeMap<String, Way>,
+    nodes: BTreeMap<String, Home>,
+}
+
+/// What a Machine says of the way to it.
+#[derive(Debug, PartialEq, Eq)]
+struct Way {
+    identity_key: Option<String>,
+    public_key: Option<String>,
+    endpoint: Option<SocketAddr>,
+    addresses: Vec<IpAddr>,
+    /// Where it only says that it is: its tunnel may lead there, and nothing else follows from it.
+    unproven: Vec<IpAddr>,
+    path_mtu: Option<u32>,
+    votes: bool,
+    /// It is not expelled.
+    belongs: bool,
+}
+
+/// What a Node says of its pods.
+#[derive(Debug, PartialEq, Eq)]
+struct Home {
+    parts: Vec<Cidr>,
+    behind_nat: bool,
+}
+
+impl From<Machine> for Way {
+    fn from(machine: Machine) -> Self {
+        let claimed = machine.claimed_addresses().into_iter();
+        Self {
+            unproven: claimed.filter(|address| !machine.has_proven(*address)).collect(),
+            addresses: addresses(&machine).collect(),
+            endpoint: machine.spec.endpoint.and_then(|text| text.parse().ok()),
+            path_mtu: machine.spec.path_mtu.and_then(|bytes| u32::try_from(bytes).ok()),
+            votes: machine.status.and_then(|status| status.voter).unwrap_or_default(),
+            belongs: machine.spec.voting != Some(Voting::Expelled),
+            identity_key: machine.spec.identity_key,
+            public_key: machine.spec.public_key,
+        }
+    }
+}
+
+impl From<Node> for Home {
+    fn from(node: Node) -> Self {
+        Self { parts: pod_cidrs(&node), behind_nat: is_behind_nat(&node) }
+    }
 }
 
 /// Where packets should go.
@@ -62,43 +109,39 @@ impl Peers {
         }
     }
 
-    /// Takes in news of Machines.
-    pub(super) fn machines(&mut self, news: &News) {
-        take(&mut self.machines, news);
+    /// Takes in news of Machines; says whether the table may be another by it.
+    pub(super) fn machines(&mut self, news: &News) -> bool {
+        take::<Machine, _>(&mut self.machines, news)
     }
 
-    /// Takes in news of Nodes.
-    pub(super) fn nodes(&mut self, news: &News) {
-        take(&mut self.nodes, news);
+    /// The same of Nodes.
+    pub(super) fn nodes(&mut self, news: &News) -> bool {
+        take::<Node, _>(&mut self.nodes, news)
     }
 
     /// Where packets should go. A range, a key or an address that two have is a voter's before a worker's, then the one's whose
     /// name is first. `own`: this machine's addresses. `ipv6`: all pod addresses of that family.
     pub(super) fn table(&self, own: &[IpAddr], ipv6: Option<Cidr>) -> Table {
         let mut table = Table { underlay: self.underlay(), ..Table::default() };
-        let (mut ranges, mut keys) = (vec![self.node_pods], BTreeSet::new());
+        let (mut ranges, mut keys) = (BTreeSet::from([self.node_pods]), BTreeSet::new());
         let mut hosts = BTreeSet::new();
-        let votes = |machine: &Machine| {
-            machine.status.as_ref().and_then(|status| status.voter).unwrap_or_default()
-        };
         let mut machines: Vec<_> =
-            self.machines.iter().filter(|(_, machine)| belongs(machine)).collect();
-        machines.sort_by_key(|(_, machine)| !votes(machine));
+            self.machines.iter().filter(|(_, machine)| machine.belongs).collect();
+        machines.sort_by_key(|(_, machine)| !machine.votes);
         for (name, machine) in machines {
             let Some(node) = self.nodes.get(name).filter(|_| *name != self.own) else { continue };
             let mut pods = Vec::new();
-            for cidr in pod_cidrs(node) {
-                let taken = ranges.iter().find(|it| it.overlaps(cidr));
-                if !self.is_part(cidr) || taken.is_some() {
+            for &cidr in &node.parts {
+                if !self.is_part(cidr) || overlaps(&ranges, cidr) {
                     table.ignored.push(format!("node {name}: its pod range {cidr} is not its own"));
                 } else {
-                    ranges.push(cidr);
+                    ranges.insert(cidr);
                     pods.push(cidr);
                 }
             }
             let Some(endpoint) = self.endpoint(machine, own) else { continue };
             let Some(&part) = pods.first() else { continue };
-            let public_key = machine.spec.public_key.as_ref().and_then(|text| {
+            let public_key = machine.public_key.as_ref().and_then(|text| {
                 let parsed = text.parse::<PublicKey>();
                 let problem = match parsed {
                     Ok(key) if keys.insert(key) => return Some(key),
@@ -108,12 +151,13 @@ impl Peers {
                 table.ignored.push(format!("machine {name}: {problem}"));
                 None
             });
-            let mut addresses: BTreeSet<IpAddr> = addresses(machine).collect();
+            let mut addresses: BTreeSet<IpAddr> = machine.addresses.iter().copied().collect();
             addresses.insert(endpoint.ip());
+            addresses.retain(|address| !machine.unproven.contains(address));
             let is_of_pods =
                 |it| ipv6.iter().chain([&self.cluster_pods]).any(|all| all.contains(it));
             addresses.retain(|it| !is_of_pods(*it) && hosts.insert(*it));
-            let roams = is_behind_nat(node);
+            let roams = node.behind_nat;
             if roams && !self.roaming {
                 table.ignored.push(format!("node {name}: behind NAT only WireGuard reaches it"));
             }
@@ -127,11 +171,11 @@ impl Peers {
     /// The smallest limit that a machine of the cluster has found.
     fn underlay(&self) -> Underlay {
         let machines = self.machines.iter();
-        let counted = machines.filter(|(name, it)| belongs(it) && self.nodes.contains_key(*name));
-        let limits = counted.filter_map(|(_, machine)| u32::try_from(machine.spec.path_mtu?).ok());
+        let counted = machines.filter(|(name, it)| it.belongs && self.nodes.contains_key(*name));
+        let limits = counted.filter_map(|(_, machine)| machine.path_mtu);
         Underlay {
             limit_bytes: limits.min().map(|limit| limit.max(LEAST_LIMIT_BYTES)),
-            behind_nat: self.nodes.get(&self.own).is_some_and(is_behind_nat),
+            behind_nat: self.nodes.get(&self.own).is_some_and(|own| own.behind_nat),
         }
     }
 
@@ -141,21 +185,22 @@ impl Peers {
     }
 
     /// What it has published, unless that is of a family that this machine lacks and it has another.
-    fn endpoint(&self, machine: &Machine, own: &[IpAddr]) -> Option<SocketAddr> {
-        let published = machine.spec.endpoint.as_ref().and_then(|text| text.parse().ok());
-        let others = addresses(machine).map(|address| SocketAddr::new(address, self.port));
+    fn endpoint(&self, machine: &Way, own: &[IpAddr]) -> Option<SocketAddr> {
+        let others = machine.addresses.iter().map(|address| SocketAddr::new(*address, self.port));
         let is_foreign = |it: &SocketAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
-        published.into_iter().chain(others).min_by_key(is_foreign)
+        machine.endpoint.into_iter().chain(others).min_by_key(is_foreign)
     }
 }
 
-fn belongs(machine: &Machine) -> bool {
-    machine.spec.voting != Some(Voting::Expelled)
+/// Among networks that share no address, only its two neighbours can share one with another.
+fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
+    let neighbours = [networks.range(..other).next_back(), networks.range(other..).next()];
+    neighbours.into_iter().flatten().any(|network| network.overlaps(other))
 }
 
 /// A machine, and the first address of its part of the pod addresses.
-fn detour(machine: &Machine, part: Cidr) -> Option<(Fingerprint, IpAddr)> {
-    let key = STANDARD.decode(machine.spec.identity_key.as_ref()?).ok()?;
+fn detour(machine: &Way, part: Cidr) -> Option<(Fingerprint, IpAddr)> {
+    let key = STANDARD.decode(machine.identity_key.as_ref()?).ok()?;
     let IpAddr::V4(network) = part.address else { return None };
     Some((Fingerprint::of(&key), Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into()))
 }
@@ -181,10 +226,13 @@ fn addresses(machine: &Machine) -> impl Iterator<Item = IpAddr> {
         .filter_map(|it: &NodeAddress| it.address.parse().ok())
 }
 
-/// Takes in objects of one kind, by name; one that does not fit its kind is as good as gone.
-fn take<T: DeserializeOwned>(known: &mut BTreeMap<String, T>, news: &News) {
-    let decoded = |key: &str, value: &[u8]| match serde_json::from_slice(value) {
-        Ok(object) => Some(object),
+/// Takes in objects of one kind, by name; one that does not fit its kind is as good as gone. Says whether anything is new.
+fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
+    known: &mut BTreeMap<String, T>,
+    news: &News,
+) -> bool {
+    let decoded = |key: &str, value: &[u8]| match serde_json::from_slice::<O>(value) {
+        Ok(object) => Some(T::from(object)),
         Err(error) => {
             tracing::error!(key, %error, "an object does not fit its kind");
             None
@@ -196,16 +244,21 @@ fn take<T: DeserializeOwned>(known: &mut BTreeMap<String, T>, news: &News) {
                 .iter()
                 .filter_map(|it| Some((name(&it.key)?, decoded(&it.key, &it.value)?)));
             *known = all.collect();
+            true
         }
         News::Changes(events) => {
+            let mut is_new = false;
             for event in events {
                 let Some(name) = name(&event.key) else { continue };
                 let record = event.record.as_ref();
-                match record.and_then(|it: &Arc<_>| decoded(&event.key, &it.value)) {
+                let now = record.and_then(|it: &Arc<_>| decoded(&event.key, &it.value));
+                is_new |= known.get(&name) != now.as_ref();
+                match now {
                     Some(object) => drop(known.insert(name, object)),
                     None => drop(known.remove(&name)),
                 }
             }
+            is_new
         }
     }
 }
@@ -253,10 +306,10 @@ mod tests {
                     {"type": "InternalIP", "address": format!("10.77.0.{number}")},
                     {"type": "InternalIP", "address": format!("192.0.2.{number}")},
                     {"type": "Hostname", "address": name}]}});
-            self.machines.insert(name.to_owned(), parse(machine));
+            self.machines.insert(name.to_owned(), parse::<Machine>(machine).into());
             let node =
                 json!({"metadata": {"name": name}, "spec": {"podCIDR": pods, "podCIDRs": [pods]}});
-            self.nodes.insert(name.to_owned(), parse(node));
+            self.nodes.insert(name.to_owned(), parse::<Node>(node).into());
         }
     }
 
@@ -286,7 +339,7 @@ mod tests {
             ([None; 2], None),
         ] {
             for (machine, found) in peers.machines.values_mut().zip(found) {
-                machine.spec.path_mtu = found;
+                machine.path_mtu = found;
             }
             assert_eq!(peers.seen().underlay.limit_bytes, limit);
         }
@@ -296,11 +349,11 @@ mod tests {
     fn a_machine_behind_nat_roams_and_is_spoken_to_through_its_tunnel() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
-        peers.machines.get_mut("n2").expect("n2").spec.identity_key = Some(STANDARD.encode([2]));
+        peers.machines.get_mut("n2").expect("n2").identity_key = Some(STANDARD.encode([2]));
         assert!(peers.seen().detours.is_empty());
         let label = |peers: &mut Peers, name: &str| {
-            let labels = [(BEHIND_NAT.to_owned(), "true".to_owned())].into();
-            peers.nodes.get_mut(name).expect(name).metadata.labels = Some(labels);
+            let node: Node = parse(json!({"metadata": {"labels": {BEHIND_NAT: "true"}}}));
+            peers.nodes.get_mut(name).expect(name).behind_nat = Home::from(node).behind_nat;
         };
         label(&mut peers, "n2");
         let table = peers.seen();
@@ -311,12 +364,31 @@ mod tests {
     }
 
     #[test]
+    fn an_address_that_a_worker_only_claims_is_not_its_own() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        let mut machine = json!({
+            "metadata": {"annotations": {"podium.dev/proven-addresses": "10.77.0.2"}},
+            "spec": {"endpoint": "198.51.100.1:51820"},
+            "status": {"addresses": [
+                {"type": "InternalIP", "address": "10.77.0.2"}, {"type": "ExternalIP", "address": "192.0.2.9"}]}});
+        for (votes, own) in [(false, 1), (true, 3)] {
+            machine["status"]["voter"] = votes.into();
+            peers.machines.insert("n2".to_owned(), parse::<Machine>(machine.clone()).into());
+            let addresses = &peers.seen().peers["n2"].addresses;
+            assert!(
+                addresses.len() == own && addresses.contains(&[10, 77, 0, 2].into()),
+                "{addresses:?}"
+            );
+        }
+    }
+
+    #[test]
     fn a_machine_is_reached_by_a_family_that_both_have() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
-        let status = peers.machines.get_mut("n2").and_then(|machine| machine.status.as_mut());
-        let address = parse(json!({"type": "InternalIP", "address": "fd77::2"}));
-        status.expect("a status").addresses.push(address);
+        let address = "fd77::2".parse().expect("an address");
+        peers.machines.get_mut("n2").expect("n2").addresses.push(address);
         assert_eq!(peers.seen().peers["n2"].endpoint.to_string(), "10.77.0.2:51820");
         let table = peers.table(&["fd77::1".parse().expect("an address")], None);
         assert_eq!(table.peers["n2"].endpoint.to_string(), "[fd77::2]:51820");
@@ -346,6 +418,16 @@ mod tests {
     }
 
     #[test]
+    fn a_part_beyond_the_first_network_is_reached_when_that_has_grown() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.192.7.0/24");
+        peers.add("n3", 3, "10.192.0.0/16");
+        assert!(peers.seen().peers.is_empty());
+        peers.cluster_pods = "10.192.0.0/10".parse().expect("a range");
+        assert_eq!(peers.seen().peers.keys().collect::<Vec<_>>(), ["n2"]);
+    }
+
+    #[test]
     fn what_two_have_is_the_first_ones() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
@@ -363,8 +445,7 @@ mod tests {
         let mut peers = peers();
         peers.add("a-worker", 2, "10.244.1.0/24");
         peers.add("n2", 2, "10.244.1.0/24");
-        let status = peers.machines.get_mut("n2").and_then(|machine| machine.status.as_mut());
-        status.expect("a status").voter = Some(true);
+        peers.machines.get_mut("n2").expect("n2").votes = true;
         assert_eq!(peers.seen().peers.keys().collect::<Vec<_>>(), ["n2"]);
     }
 
@@ -373,12 +454,12 @@ mod tests {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         if let Some(machine) = peers.machines.get_mut("n2") {
-            machine.spec.endpoint = None;
+            machine.endpoint = None;
         }
         let endpoint = peers.seen().peers["n2"].endpoint;
         assert_eq!(endpoint, SocketAddr::from(([10, 77, 0, 2], 51820)));
         if let Some(machine) = peers.machines.get_mut("n2") {
-            machine.status = None;
+            machine.addresses.clear();
         }
         assert_eq!(peers.seen(), Table::default());
     }

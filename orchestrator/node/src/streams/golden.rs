@@ -38,6 +38,7 @@ fn what_a_voter_asks_stays_as_it_is() {
     check(&Ask::MachineOrder { machine: "n1".to_owned(), order }, b"\x0a\x02n1\x05\x01a");
     let page = podium_api::machines::MetricsPage::Names;
     check(&Ask::MachineMetrics { machine: "n1".to_owned(), page }, b"\x0d\x02n1\x03");
+    check(&Ask::MachineBackups { machine: "n1".to_owned() }, b"\x0e\x02n1");
     check(&Ask::Reach { pod: pod(), port: 6379 }, b"\x07\x07default\x01a\x01u\xeb\x31");
     let options = LogOptions { container: "c".to_owned(), ..LogOptions::default() };
     let said = b"\x08\x07default\x01a\x01u\x01c\0\0\0\0\0\0\x01";

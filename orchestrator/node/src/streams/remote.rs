@@ -237,6 +237,16 @@ pub(crate) async fn reach(
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
+/// Connects to the part that the machine behind `session` has in backups.
+pub(crate) async fn machine_backups(
+    session: impl Session,
+    machine: &str,
+) -> Result<Connection, Status> {
+    let ask = Ask::MachineBackups { machine: machine.to_owned() };
+    let (reader, writer) = split(open_newer(session, ask).await?);
+    Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
+}
+
 fn name(pod: &Value) -> Pod {
     Pod {
         namespace: object::namespace(pod).to_owned(),

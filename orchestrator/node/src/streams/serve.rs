@@ -59,6 +59,9 @@ where
         Ask::MachineMetrics { machine: name, page } => {
             return give_log(stream, machine.metrics(&name, page).await).await;
         }
+        Ask::MachineBackups { machine: name } => {
+            return join(stream, machine.backups(&name).await).await;
+        }
         Ask::MachineReport { machine: name } => {
             return give_log(stream, machine.report(&name).await.map(document)).await;
         }

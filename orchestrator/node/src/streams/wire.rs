@@ -53,6 +53,8 @@ pub(super) enum Ask {
     MachineArchive { machine: String, archive: ImageArchive },
     /// A page for Prometheus, as output.
     MachineMetrics { machine: String, page: MetricsPage },
+    /// A connection to its part in backups.
+    MachineBackups { machine: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

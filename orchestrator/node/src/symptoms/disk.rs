@@ -11,13 +11,17 @@ use std::time::{Duration, Instant};
 
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::Finding;
+use super::{Finding, failing};
 use crate::files;
 
 /// A disk that turns takes 5 to 20 ms to seek and flush. It is over at half of this.
 const SLOW: Duration = Duration::from_millis(50);
 /// So long it must have been busy with slow requests and no others: longer than a disk takes to clear its cache.
 const LASTS: Duration = Duration::from_secs(3);
+/// No disk that is well takes so long for each request, an emulated one neither…
+const DYING: Duration = Duration::from_millis(250);
+/// …while it is busy for so long without a quick one. One that hangs for two seconds now and then is only poor.
+const DYING_LASTS: Duration = Duration::from_secs(20);
 /// Each 256 KiB count as one more request: that is 5 MB a second.
 const SECTORS_A_REQUEST: u64 = 512;
 /// Looks that find it quick until it is over, and idle ones until it is tried.
@@ -51,6 +55,8 @@ struct Pace {
     factor: u32,
     /// How long it has been busy since it last was quick, and what it has finished in that time.
     slow: (Duration, u64),
+    /// How long it has been busy since it last did better than [`DYING`].
+    dying: Duration,
     quick_looks: u32,
     idle_looks: u32,
     told: Option<Finding>,
@@ -66,6 +72,11 @@ impl Pace {
         let each = busy / u32::try_from(work.max(1)).unwrap_or(u32::MAX);
         let limit = SLOW * self.factor;
         self.idle_looks = if finished == 0 && !hangs { self.idle_looks.wrapping_add(1) } else { 0 };
+        if each >= DYING.max(limit) {
+            self.dying += busy;
+        } else if finished > 0 {
+            self.dying = Duration::ZERO;
+        }
         if each >= limit {
             self.slow = (self.slow.0 + busy, self.slow.1 + finished);
             self.quick_looks = 0;
@@ -93,6 +104,13 @@ impl Pace {
             }
         };
         Finding { condition: "DiskSlow", reason, message }
+    }
+
+    fn dying(&self) -> Option<Finding> {
+        let Finding { message, .. } = self.told.as_ref()?;
+        let lasts = DYING_LASTS * self.factor;
+        let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
+        (self.dying >= lasts).then(|| failing::stays_slow(words()))
     }
 
     /// Whether nobody would notice that it is over unless something is written.
@@ -135,6 +153,11 @@ impl Gauge {
             self.writing = Some(spawn_blocking(move || drop(files::replace(&scratch, b"\n"))));
         }
         self.pace.told.clone()
+    }
+
+    /// Whether it was so slow for so long, at the last look, that it is taken for dying.
+    pub(super) fn dying(&self) -> Option<Finding> {
+        self.pace.dying()
     }
 }
 
@@ -182,6 +205,21 @@ mod tests {
         assert_eq!(after(pace, LOOKS - 1, (3, 24, 6)), said);
         assert_eq!(after(pace, 1, (3, 24, 6)), None);
         assert!(!pace.wants_a_write());
+    }
+
+    #[test]
+    fn a_disk_is_dying_if_it_stays_very_slow_and_not_if_it_is_poor_or_hangs_now_and_then() {
+        let pace = &mut pace(1);
+        assert!(after(pace, 100, (10, 80, 1000)).is_some());
+        for _ in 0..50 {
+            after(pace, 2, (1, 8, 1000));
+            after(pace, 1, (50, 400, 100));
+        }
+        after(pace, 19, (2, 16, 1000));
+        after(pace, 100, (0, 0, 0));
+        assert_eq!(pace.dying(), None);
+        after(pace, 1, (2, 16, 1000));
+        assert_eq!(pace.dying().map(|it| it.condition), Some("DiskFailing"));
     }
 
     #[test]

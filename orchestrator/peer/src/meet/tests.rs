@@ -51,6 +51,9 @@ fn what_machines_ask_stays_as_it_is() {
     let one_machine = b"\xac\x02\x01";
     check(&Request::V1(RequestV1::Propose(set())), &[b"\0\x01", one_machine, &KEY, MACHINE]);
     check(&Request::V1(RequestV1::Join(machine())), &[b"\0\x02", MACHINE]);
+    let signed = Signed { public_key: vec![7], signature: vec![8] };
+    let by_token = Request::V1(RequestV1::JoinByToken(machine(), signed));
+    check(&by_token, &[b"\0\x05", MACHINE, b"\x01\x07\x01\x08"]);
     let only = [Fingerprint(KEY)].into();
     check(&Request::V1(RequestV1::Narrow(only)), &[b"\0\x03\x01", &KEY]);
     let standing = Standing::Blank { accepted: Some(set()) };

@@ -10,6 +10,10 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::*;
 use crate::frame;
+use crate::ticket::Ticket;
+
+mod crowd;
+mod trust;
 
 const TOKEN: [u8; 16] = [7; 16];
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -22,6 +26,7 @@ struct Echo {
     silent: bool,
     from: Mutex<Vec<MemberId>>,
     nodes: Mutex<Vec<Vec<u8>>>,
+    tickets: Mutex<Vec<Ticket>>,
     only: Mutex<Option<BTreeSet<Fingerprint>>>,
 }
 
@@ -37,11 +42,10 @@ impl Services for Echo {
         Box::pin(std::future::ready(if taken { Err("too many".to_owned()) } else { Ok(()) }))
     }
 
-    fn join(
-        &self,
-        machine: MachineIdentity,
-        may_vote: bool,
-    ) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+        let Applicant { machine, ticket, .. } = applicant;
+        let may_vote = ticket == Ticket::Founding { may_vote: true };
+        self.tickets.lock().expect("it").push(ticket);
         let joined = Joined {
             cluster: ClusterId(5),
             authority_pem: "pem".to_owned(),
@@ -66,6 +70,10 @@ impl Services for Echo {
 
     fn knows(&self, key: &[u8]) -> bool {
         self.nodes.lock().expect("it").iter().any(|known| known == key)
+    }
+
+    fn votes(&self, key: Fingerprint) -> bool {
+        self.nodes.lock().expect("it").iter().any(|known| Fingerprint::of(known) == key)
     }
 
     fn session(&self, _: Protocol, mut session: Session) -> BoxFuture<'_, ()> {
@@ -116,6 +124,7 @@ async fn started_at(pace: Pace, name: &str, token: [u8; 16], (key, echo): (NodeK
         token: token.to_vec(),
         // Of `n1.secret`, the secret.
         voter_token: name.split_once('.').map(|(_, secret)| secret.into()),
+        join_token: name.strip_prefix("invited-").map(Into::into),
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
         addresses: vec![IpAddr::from([127, 0, 0, 1])],
         listed: Vec::new(),
@@ -184,15 +193,15 @@ async fn machines_that_know_one_other_come_to_know_all() {
 
 #[tokio::test]
 async fn only_who_has_the_voters_token_may_vote() {
-    let wrong = Err("cluster.voterToken is not this cluster's".to_owned());
-    let unknown = Err("the voter that was asked has no cluster.voterToken".to_owned());
     for (voter, name, may_vote) in [
         ("n1.right", "n2.right", Ok(true)),
         ("n1.right", "n3", Ok(false)),
-        ("n1.right", "n4.wrong", wrong),
+        ("n1.right", "n4.wrong", Err(true)),
         ("n1", "n3", Ok(true)),
         ("promoted", "n3", Ok(false)),
-        ("promoted", "n2.right", unknown),
+        ("promoted", "n2.right", Err(true)),
+        // What a worker's config has made of itself.
+        ("n1", "n2.right", Err(true)),
     ] {
         let voter = node(voter).await;
         let new = node(name).await;
@@ -200,6 +209,7 @@ async fn only_who_has_the_voters_token_may_vote() {
         new.hears(&voter.key).await;
         let me = new.peers.shared.hello().hello.machine;
         let joined = new.peers.join(voter.key.fingerprint(), me).await;
+        let joined = joined.map_err(|reason| reason.contains("cluster.voterToken"));
         assert_eq!(joined.map(|joined| !joined.voters.is_empty()), may_vote, "{name}");
     }
     let token = VoterToken::new(b"right");
@@ -443,7 +453,9 @@ async fn sessions_are_for_nodes_whose_key_is_known() {
 async fn an_operator_names_machines_to_all_of_them_or_to_none() {
     let (one, two) = (node("n1").await, node("n2").await);
     let form = async |addresses: &[SocketAddr]| {
-        crate::operator::form(&TOKEN, addresses, pace()).await.map_err(|error| error.to_string())
+        crate::operator::form(&TOKEN, None, addresses, pace())
+            .await
+            .map_err(|error| error.to_string())
     };
     let told = |node: &Node| node.echo.only.lock().expect("it").clone();
     let twice = form(&[one.address(), two.address(), one.address()]).await;

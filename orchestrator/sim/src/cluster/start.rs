@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use podium_api::{User, tokens};
 use podium_store::{
-    Config, Guard, Operation, Role, Store, StoreError, StoreHandle, Transaction, TransactionId,
+    Config, Encryption, Guard, Operation, Role, Store, StoreError, StoreHandle, Transaction,
+    TransactionId,
 };
 
 use super::{Cluster, Load, SimStore, audit};
 use crate::access::Access;
 use crate::agent;
 use crate::drivers;
-use crate::executor::Life;
+use crate::executor::{self, Life};
 use crate::forming;
 use crate::lead;
 use crate::ledger::Violation;
@@ -25,6 +26,9 @@ use crate::voters;
 /// How long a node waits before it opens a store again that would not open.
 const RETRY: Duration = Duration::from_secs(1);
 
+/// Between two keys: so often that faults meet rotations.
+const KEY_LIFE: Duration = Duration::from_secs(10);
+
 /// Starts everything that belongs to a life.
 pub(super) fn start(cluster: Cluster, life: Life) {
     drop(spawn_in(life, async move { run(cluster, life).await }));
@@ -32,6 +36,9 @@ pub(super) fn start(cluster: Cluster, life: Life) {
 
 async fn run(cluster: Cluster, life: Life) {
     let Some(store) = open(&cluster, life).await else { return };
+    if cluster.setup.encrypts {
+        drop(spawn(rotate(store.clone())));
+    }
     match cluster.setup.load {
         Load::Forming => {
             // Nobody speaks to the store of a machine that is no member.
@@ -98,6 +105,23 @@ async fn give_keys(store: SimStore) {
     }
 }
 
+/// Who has no key yet gets its first, over what it has written in the clear.
+async fn rotate(store: SimStore) {
+    loop {
+        Sleep::after(KEY_LIFE).await;
+        if store.status().stopped.is_some() {
+            return;
+        }
+        // A disk that is full takes it the next time.
+        let _ = store.rotate_key(0, 0).await;
+    }
+}
+
+fn random(bytes: &mut [u8]) -> std::io::Result<()> {
+    executor::with(|core| bytes.fill_with(|| core.below(256) as u8));
+    Ok(())
+}
+
 /// Opens the store, again and again while the disk has no room for it. A store that will not open for another reason
 /// although the others are well is a finding.
 async fn open(cluster: &Cluster, life: Life) -> Option<SimStore> {
@@ -105,6 +129,8 @@ async fn open(cluster: &Cluster, life: Life) -> Option<SimStore> {
     let mut config = Config::new(cluster.member(life.node));
     config.bugs = cluster.setup.mistakes.store;
     config.log = cluster.setup.log_limits;
+    let begins_seconds = life.node.is_multiple_of(2).then_some(0);
+    config.encryption = cluster.setup.encrypts.then_some(Encryption { random, begins_seconds });
     cluster.versions().apply(life.node, &mut config);
     let serving = cluster.clone();
     let stores = Arc::new(move |member| serving.serve(member));

@@ -1,6 +1,7 @@
 //! What a worker's mirror may hold, told from the history alone.
 //!
-//! At its revision it has all objects that every node follows, and the pods that are bound to its node, as they were then.
+//! At its revision it has all objects that every node follows, and the pods that are bound to its node, as they were then; of other
+//! nodes and machines only the way to them.
 //! What those pods refer to it has too, and no other: as it was then, or as it was later, because a voter looks it up when it
 //! tells of the pod. The code that decides what is sent is not asked.
 
@@ -36,6 +37,7 @@ pub(super) fn judge(view: &View, name: &str, history: &History) -> Verdict {
     let Expected { mut exactly, mut referred } = expected(name, revision, history);
     for record in view.range("") {
         let fine = match exactly.remove(&record.key) {
+            Some(known) if is_of_another(&record.key, name) => is_digest(record, known),
             Some(known) => same_record(record, known),
             None => referred.remove(&*record.key) && was_or_became(record, revision, history),
         };
@@ -55,6 +57,28 @@ pub(super) fn judge(view: &View, name: &str, history: &History) -> Verdict {
         None => Verdict::Sound,
         Some(key) => Verdict::Unexplained(format!("lacks {key} at {revision}")),
     }
+}
+
+/// Whether the node of this name holds only a digest under the key.
+pub(super) fn is_of_another(key: &str, name: &str) -> bool {
+    ObjectKey::parse(key).is_some_and(|key| {
+        [resources::NODES, resources::MACHINES].contains(&key.resource) && key.name != name
+    })
+}
+
+fn is_digest(record: &Record, known: &Known) -> bool {
+    let [digest, whole] = [&record.value[..], &known.value[..]]
+        .map(|json| serde_json::from_slice::<Value>(json).unwrap_or_default());
+    let way = [
+        "/metadata/name",
+        "/spec/podCIDR",
+        "/spec/identityKey",
+        "/spec/voting",
+        "/status/addresses",
+    ];
+    let field = |object: &Value, path| object.pointer(path).cloned().unwrap_or_default();
+    way.into_iter().all(|path| field(&digest, path) == field(&whole, path))
+        && digest.pointer("/status/conditions").is_none()
 }
 
 fn was_or_became(record: &Record, revision: u64, history: &History) -> bool {

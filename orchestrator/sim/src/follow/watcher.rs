@@ -6,8 +6,10 @@ use std::sync::Arc;
 use podium_store::{Mirror, Record, StoreHandle, WatchError, WatchEvent};
 
 use super::accuse;
+use super::judge::is_of_another;
 use crate::cluster::Cluster;
 use crate::fault::Fault;
+use crate::pulse::name_of;
 
 /// What was heard so far.
 type Seen = BTreeMap<Arc<str>, Arc<Record>>;
@@ -53,6 +55,8 @@ fn heard(cluster: &Cluster, node: u16, seen: &mut Seen, event: &WatchEvent) {
     let (before, now) = (known.as_ref(), event.record.as_ref());
     if let (Some(before), Some(now)) = (before, now)
         && now.mod_revision <= before.mod_revision
+        // The revision of a digest is when one voter saw it change.
+        && !is_of_another(&event.key, &name_of(node))
     {
         let what = format!("went back from {before:?} to {now:?}");
         accuse(cluster, node, &what);

@@ -42,7 +42,13 @@ pub(super) fn prove(
     let (cluster, result) = executor.block_on(async move {
         mistakes.plant();
         let log_limits = LogLimits::default();
-        let setup = Setup { load: Load::Store, mistakes, log_limits, work: Duration::ZERO };
+        let setup = Setup {
+            load: Load::Store,
+            mistakes,
+            log_limits,
+            encrypts: false,
+            work: Duration::ZERO,
+        };
         let cluster = Cluster::new(nodes, setup);
         let result = story(&cluster, guarantee).await;
         (cluster, result)

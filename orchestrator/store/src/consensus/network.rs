@@ -24,6 +24,8 @@ use crate::transport::{Message, MessageKind, Transport, TransportError};
 
 /// A snapshot travels in parts of this size.
 const PART_BYTES: usize = 256 * 1024;
+/// The last part is answered when all of them were read twice, which is given the time of one part for each so many bytes.
+const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
 
 type RaftSnapshot = openraft::Snapshot<Term, MemberId, Member, Snapshot>;
 
@@ -159,6 +161,8 @@ impl Connection {
         let mut stuck = 0;
         loop {
             let bytes = self.read_part(snapshot, offset).await?;
+            let is_last = offset + bytes.len() as u64 >= snapshot.bytes;
+            let installing = if is_last { (snapshot.bytes / INSTALL_BYTES) as u32 } else { 0 };
             let part = v1::SnapshotPart {
                 vote: ballot(&vote),
                 applied: snapshot.applied.map(Into::into),
@@ -168,7 +172,7 @@ impl Connection {
                 offset,
                 bytes,
             };
-            let patience = self.timings.snapshot_part;
+            let patience = self.timings.snapshot_part * (1 + installing);
             match self.call::<R, _>(MessageKind::Snapshot, &part, patience).await? {
                 v1::Reply::SnapshotInstalled(vote) | v1::Reply::HigherVote(vote) => {
                     return Ok(SnapshotResponse::new(super::vote(vote)));

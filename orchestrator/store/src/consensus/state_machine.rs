@@ -115,7 +115,8 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
         _meta: &SnapshotMeta,
         snapshot: Snapshot,
     ) -> Result<(), io::Error> {
-        let state = self.snapshots.install(snapshot).await.map_err(io::Error::other)?;
+        let known = self.replica.view();
+        let state = self.snapshots.install(snapshot, &known).await.map_err(io::Error::other)?;
         self.check_level(state.level)?;
         self.replica.install(state);
         Ok(())

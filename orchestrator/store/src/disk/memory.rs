@@ -61,6 +61,8 @@ struct Folder {
     refuses_files: bool,
     broken: bool,
     syncs: usize,
+    /// What a power cut behind each sync would have left, once that is recorded.
+    cuts: Option<Vec<MemoryDisk>>,
 }
 
 impl Folder {
@@ -111,6 +113,24 @@ impl MemoryDisk {
             folder.insert(name, bytes);
         }
         Self { folder: Arc::new(Mutex::new(folder)) }
+    }
+
+    /// From now on, keeps what a power cut behind each sync would leave…
+    pub fn record_power_cuts(&self) {
+        lock(&self.folder).cuts = Some(Vec::new());
+    }
+
+    /// …until this takes them.
+    #[must_use]
+    pub fn power_cuts(&self) -> Vec<Self> {
+        lock(&self.folder).cuts.take().unwrap_or_default()
+    }
+
+    fn note_sync(&self) {
+        if lock(&self.folder).cuts.is_some() {
+            let left = self.after_power_cut();
+            lock(&self.folder).cuts.get_or_insert_default().push(left);
+        }
     }
 
     /// How often a file was synced.
@@ -181,6 +201,8 @@ impl Disk for MemoryDisk {
     fn sync_names(&self) -> BoxFuture<'_, io::Result<()>> {
         let mut folder = lock(&self.folder);
         folder.durable = folder.files.clone();
+        drop(folder);
+        self.note_sync();
         now(Ok(()))
     }
 }
@@ -238,6 +260,7 @@ impl DiskFile for MemoryFile {
         }
         lock(&self.file).sync();
         lock(&self.disk.folder).syncs += 1;
+        self.disk.note_sync();
         now(Ok(()))
     }
 }

@@ -29,18 +29,23 @@ fn from_hex(text: &str) -> Vec<u8> {
     digits.chunks(2).map(byte).collect()
 }
 
-fn check<T: Frozen + PartialEq + Debug>(name: &str, value: &T) {
-    let (path, bytes) = (path(name), to_vec(value));
+pub(crate) fn check_bytes(name: &str, bytes: &[u8]) {
+    let path = path(name);
     if !path.exists() && std::env::var_os("PODIUM_WRITE_GOLDEN").is_some() {
-        std::fs::write(&path, to_hex(&bytes)).unwrap();
+        std::fs::write(&path, to_hex(bytes)).unwrap();
     }
     let golden = from_hex(
         &std::fs::read_to_string(&path).unwrap_or_else(|_| panic!("{} is missing", path.display())),
     );
-    let frame = Frame::read(&golden).unwrap_or_else(|error| panic!("{name}: {error}"));
-    assert_eq!(frame.length, golden.len(), "{name}");
-    assert_eq!(&frame.decode::<T>().unwrap(), value, "{name} decodes to something else");
     assert_eq!(golden, bytes, "{name} is written differently");
+}
+
+pub(crate) fn check<T: Frozen + PartialEq + Debug>(name: &str, value: &T) {
+    let bytes = to_vec(value);
+    check_bytes(name, &bytes);
+    let frame = Frame::read(&bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+    assert_eq!(frame.length, bytes.len(), "{name}");
+    assert_eq!(&frame.decode::<T>().unwrap(), value, "{name} decodes to something else");
 }
 
 fn position(term: u64, index: u64) -> v1::Position {

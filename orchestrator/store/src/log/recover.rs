@@ -22,7 +22,8 @@ use crate::bugs::{Bug, Bugs};
 use crate::consensus::{Entry, log_id, payload_from_v2};
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
-use crate::format::{self, FormatError, Frame, Frozen, v1, v2};
+use crate::format::{self, FormatError, Frame, Frozen, v1, v2, v3};
+use crate::keys::Keys;
 use crate::member::MemberId;
 use crate::state::Position;
 
@@ -77,12 +78,13 @@ pub(crate) struct Damage {
 /// Reads everything. Changes nothing on the disk except what nobody was ever told is durable.
 pub(crate) async fn recover(
     disk: &dyn Disk,
+    keys: &Keys,
     member: MemberId,
     bugs: Bugs,
 ) -> Result<Recovered, StoreError> {
     let names = disk.list().await.map_err(|error| StoreError::disk("listing the log", error))?;
     let sequences: Vec<u64> = names.iter().filter_map(|name| sequence_of(name)).collect();
-    let mut reader = Reader { member, bugs, recovered: Recovered::default() };
+    let mut reader = Reader { keys, member, bugs, recovered: Recovered::default(), adrift: false };
     for (number, sequence) in sequences.iter().enumerate() {
         let later = &sequences[number + 1..];
         let gap =
@@ -159,13 +161,17 @@ fn record_at(bytes: &[u8], offset: usize) -> Option<u64> {
     postcard::take_from_bytes::<u64>(frame.payload).ok().map(|(durable, _)| durable)
 }
 
-struct Reader {
+struct Reader<'a> {
+    keys: &'a Keys,
     member: MemberId,
     bugs: Bugs,
     recovered: Recovered,
+    /// The log was cut back into a file that is gone: of what is in front of it only the index is known. A snapshot covers all that such
+    /// a file had, so the next position that is read serves instead.
+    adrift: bool,
 }
 
-impl Reader {
+impl Reader<'_> {
     fn next_index(&self) -> u64 {
         self.recovered.memory.last().map_or(0, |last| last.index + 1)
     }
@@ -211,7 +217,9 @@ impl Reader {
                 return Err(StoreError::Damaged { what });
             }
             let previous = segment.previous.map(Position::from);
-            if first && self.recovered.segments.is_empty() {
+            let follows = previous.map_or(0, |it| it.index + 1) == self.next_index();
+            let anchors = std::mem::take(&mut self.adrift) && follows;
+            if first && (self.recovered.segments.is_empty() || anchors) {
                 self.recovered.memory.previous = previous;
             }
             return Ok(first
@@ -228,13 +236,24 @@ impl Reader {
         } else if frame.is::<v2::Entry>() {
             let entry: v2::Entry = decode(frame)?;
             return Ok(self.entry(entry.position, v2::Payload::Limited(entry.limited)));
+        } else if frame.is::<v3::Entry>() {
+            let Some((position, payload)) = self.keys.decrypt_entry(decode(frame)?) else {
+                let what = "the log is encrypted, and its key is not here".into();
+                return Err(StoreError::Damaged { what });
+            };
+            return Ok(self.entry(position, payload));
         } else if frame.is::<v1::Truncate>() {
-            let truncate: v1::Truncate = decode(frame)?;
-            memory.truncate(truncate.from);
+            let v1::Truncate { from, .. } = decode(frame)?;
+            memory.truncate(from);
+            if let Some(gone) = memory.previous.filter(|previous| previous.index >= from) {
+                memory.previous = from.checked_sub(1).map(|index| Position { index, ..gone });
+                self.adrift = true;
+            }
         } else if frame.is::<v1::Reset>() {
             let reset: v1::Reset = decode(frame)?;
             memory.truncate(0);
             memory.previous = Some(reset.to.into());
+            self.adrift = false;
         } else if frame.is::<v1::Committed>() {
             let committed: v1::Committed = decode(frame)?;
             memory.committed = memory.committed.max(Some(committed.position.into()));
@@ -254,7 +273,10 @@ impl Reader {
         if position.index != next {
             return false;
         }
-        memory.push(entry);
+        match std::mem::take(&mut self.adrift) {
+            true => memory.previous = Some(position),
+            false => memory.push(entry),
+        }
         true
     }
 

@@ -83,7 +83,9 @@ impl<R: AsyncRuntime> RaftLogStorage<TypeConfig<R>> for Log<R> {
         if first {
             self.sync().await?;
         }
-        self.vote.lock().await.save(vote).await?;
+        self.vote.lock().await.save(vote).await.inspect_err(|error| {
+            self.shared.failure.get_or_init(|| error.to_string());
+        })?;
         self.shared.memory().vote = Some(*vote);
         Ok(())
     }

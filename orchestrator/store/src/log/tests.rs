@@ -17,6 +17,7 @@ use crate::consensus::{Entry, log_id, position};
 use crate::disk::Disk;
 use crate::disk::memory::MemoryDisk;
 use crate::error::StoreError;
+use crate::keys::Keys;
 use crate::member::MemberId;
 use crate::record::{Operation, Transaction, TransactionId};
 use crate::state::{Command, Position};
@@ -27,7 +28,15 @@ const SEGMENT_BYTES: u64 = 1024;
 type TestLog = Log<TokioRuntime>;
 
 async fn recovered(disk: &MemoryDisk) -> Result<Recovered, StoreError> {
-    recover(disk, MEMBER, Bugs::NONE).await
+    recover(disk, &*keys(disk).await, MEMBER, Bugs::NONE).await
+}
+
+/// The log of a disk that has a key is encrypted.
+async fn keys(disk: &MemoryDisk) -> Arc<Keys> {
+    match disk.open("keys").await.unwrap() {
+        Some(_) => crate::keys::tests::keys(disk),
+        None => Arc::default(),
+    }
 }
 
 async fn open(disk: &MemoryDisk) -> TestLog {
@@ -36,7 +45,7 @@ async fn open(disk: &MemoryDisk) -> TestLog {
     assert_eq!(recovered.damage, None);
     let (log, queue) = TestLog::new(std::mem::take(&mut recovered.memory), vote);
     let shared = (log.shared.clone(), queue);
-    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let disk = (Arc::new(disk.clone()) as Arc<dyn Disk>, keys(disk).await);
     let writer =
         Writer::<TokioRuntime>::new(disk, MEMBER, SEGMENT_BYTES, shared, recovered, Bugs::NONE);
     drop(TokioRuntime::spawn(writer.run()));
@@ -79,7 +88,10 @@ async fn append(log: &mut TestLog, entries: Vec<Entry>) {
 
 /// Three acknowledged writes in one file, of two entries each, from 0 on.
 async fn written() -> MemoryDisk {
-    let disk = MemoryDisk::new();
+    written_on(MemoryDisk::new()).await
+}
+
+async fn written_on(disk: MemoryDisk) -> MemoryDisk {
     let mut log = open(&disk).await;
     for write in 0..3 {
         append(&mut log, entries(1, write * 2..write * 2 + 2)).await;
@@ -117,7 +129,38 @@ async fn acknowledged_entries_are_there_after_a_power_cut() {
 
 #[tokio::test]
 async fn write_torn_at_any_byte_leaves_everything_before_it() {
-    let disk = written().await;
+    tear_at_any_byte(written().await).await;
+}
+
+#[tokio::test]
+async fn encrypted_write_torn_at_any_byte_leaves_everything_before_it() {
+    let disk = MemoryDisk::new();
+    crate::keys::tests::keys(&disk);
+    let disk = written_on(disk).await;
+    assert!(!disk.contents(FIRST).unwrap().windows(5).any(|window| window == b"value"));
+    tear_at_any_byte(disk).await;
+}
+
+#[tokio::test]
+async fn log_that_was_cut_back_into_a_file_that_is_gone_is_whole() {
+    for cuts_between in [false, true] {
+        let disk = written().await;
+        let mut log = open(&disk).await;
+        assert_eq!(log.cut().await, Ok(5));
+        log.truncate_after(Some(log_id(Position { term: 1, index: 2 }))).await.unwrap();
+        if cuts_between {
+            log.cut().await.unwrap();
+        }
+        append(&mut log, entries(2, 3..8)).await;
+        log.close().await;
+        disk.remove(FIRST).await.unwrap();
+        let recovered = recovered(&disk).await.unwrap();
+        assert_eq!(recovered.damage, None);
+        assert!((5..8).all(|index| recovered.memory.holds(Position { term: 2, index })));
+    }
+}
+
+async fn tear_at_any_byte(disk: MemoryDisk) {
     let before = disk.contents(FIRST).unwrap();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 6..9)).await;

@@ -1,10 +1,7 @@
-//! The vote, in a file with two places.
+//! The vote, in a file with two places ([`crate::places`]).
 //!
-//! A vote that was given out must never be forgotten, nor a flipped bit turn it into an earlier
-//! one. So it is written to the first place, synced, then to the second, synced, and only then
-//! does it count. Whatever tears or flips in one place, the other holds a vote that is at least as
-//! new as every vote that was given out; both places gone means that a vote was lost, and with it
-//! the right to be this member.
+//! A vote that was given out must never be forgotten, nor a flipped bit turn it into an earlier one. Both places gone means that a vote
+//! was lost, and with it the right to be this member.
 
 use std::io;
 use std::sync::Arc;
@@ -15,12 +12,11 @@ use crate::bugs::{Bug, Bugs};
 use crate::consensus::{Vote, ballot};
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
-use crate::format::{self, FormatError, Frame, v1};
+use crate::format::{self, v1};
 use crate::member::MemberId;
+use crate::places::{self, PLACE_BYTES};
 
 const NAME: &str = "vote";
-/// One place per block of the device, so that a torn write hurts one only.
-const PLACE_BYTES: u64 = 4096;
 
 /// See the module.
 #[derive(Debug)]
@@ -31,13 +27,6 @@ pub(crate) struct VoteFile {
     bugs: Bugs,
 }
 
-/// One place, read.
-enum Place {
-    Blank,
-    Bad,
-    Good(v1::Vote),
-}
-
 impl VoteFile {
     /// Opens or makes the file. The vote is the newest that was ever given out, if any was.
     pub(crate) async fn open(
@@ -45,26 +34,7 @@ impl VoteFile {
         member: MemberId,
         bugs: Bugs,
     ) -> Result<(Self, Option<Vote>), StoreError> {
-        let failed = |error| StoreError::disk("opening the vote file", error);
-        let file = match disk.open(NAME).await.map_err(failed)? {
-            Some(file) => file,
-            None => disk.create(NAME).await.map_err(failed)?,
-        };
-        file.reserve(2 * PLACE_BYTES).await.map_err(failed)?;
-        file.sync().await.map_err(failed)?;
-        disk.sync_names().await.map_err(failed)?;
-        let bytes = file.read(0, 2 * PLACE_BYTES as usize).await.map_err(failed)?;
-        let (first, second) = bytes.split_at(bytes.len().min(PLACE_BYTES as usize));
-        let newest = match (read_place(first)?, read_place(second)?) {
-            (Place::Good(one), Place::Good(two)) => {
-                Some(if one.sequence >= two.sequence { one } else { two })
-            }
-            (Place::Good(one), _) => Some(one),
-            (_, Place::Good(two)) => Some(two),
-            // The first vote of all was torn, so it was not given out.
-            (Place::Bad | Place::Blank, Place::Blank) => None,
-            (Place::Bad | Place::Blank, Place::Bad) => return Err(lost()),
-        };
+        let (file, newest) = places::open(disk, NAME, |vote: &v1::Vote| vote.sequence).await?;
         if newest.as_ref().is_some_and(|vote| vote.member != member.0) {
             let what = "the disk belongs to another member".into();
             return Err(StoreError::Damaged { what });
@@ -95,27 +65,8 @@ impl VoteFile {
             self.file.write(0, bytes.clone()).await?;
             return self.file.write(PLACE_BYTES, bytes).await;
         }
-        self.file.write_synced(0, bytes.clone()).await?;
-        self.file.write_synced(PLACE_BYTES, bytes).await
+        places::save(&*self.file, bytes).await
     }
-}
-
-fn read_place(bytes: &[u8]) -> Result<Place, StoreError> {
-    let decoded = Frame::read(bytes).and_then(|frame| frame.decode::<v1::Vote>());
-    match decoded {
-        Ok(vote) => Ok(Place::Good(vote)),
-        Err(FormatError::Blank) if bytes.iter().all(|byte| *byte == 0) => Ok(Place::Blank),
-        Err(FormatError::Blank | FormatError::Short | FormatError::Corrupt) => Ok(Place::Bad),
-        Err(error @ (FormatError::Unknown { .. } | FormatError::Malformed { .. })) => {
-            Err(StoreError::Damaged { what: format!("the vote: {error}") })
-        }
-    }
-}
-
-fn lost() -> StoreError {
-    let what = "both copies of the vote fail their checksums; this member must be removed from the \
-                cluster and its disk made blank";
-    StoreError::Damaged { what: what.into() }
 }
 
 #[cfg(test)]

@@ -27,7 +27,8 @@ use super::{Job, Shared};
 use crate::bugs::{Bug, Bugs};
 use crate::consensus::{Entry, TypeConfig, entry_bytes, payload_to_v2, position};
 use crate::disk::{Disk, passes};
-use crate::format::{self, v1, v2};
+use crate::format::{self, v1, v2, v3};
+use crate::keys::Keys;
 use crate::member::MemberId;
 use crate::state::Position;
 
@@ -39,6 +40,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// See the module.
 pub(crate) struct Writer<R: AsyncRuntime> {
     disk: Arc<dyn Disk>,
+    keys: Arc<Keys>,
     member: MemberId,
     segment_bytes: u64,
     shared: Arc<Shared>,
@@ -59,7 +61,7 @@ pub(crate) struct Writer<R: AsyncRuntime> {
 
 impl<R: AsyncRuntime> Writer<R> {
     pub(crate) fn new(
-        disk: Arc<dyn Disk>,
+        (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
         member: MemberId,
         segment_bytes: u64,
         (shared, queue): (Arc<Shared>, mpsc::UnboundedReceiver<Job<R>>),
@@ -73,6 +75,7 @@ impl<R: AsyncRuntime> Writer<R> {
         }
         Self {
             disk,
+            keys,
             member,
             segment_bytes,
             shared,
@@ -99,6 +102,10 @@ impl<R: AsyncRuntime> Writer<R> {
             let (mut waiting, mut syncs) = (Vec::new(), Vec::new());
             let result = self.work(jobs, &mut waiting, &mut syncs).await;
             let failure = result.as_ref().err().map(|error| (error.kind(), error.to_string()));
+            // Before anybody is told, who may ask why.
+            if let Some(error) = result.as_ref().err().filter(|error| !passes(error)) {
+                self.shared.failure.get_or_init(|| error.to_string());
+            }
             for done in waiting {
                 let error = failure.clone().map(|(kind, text)| io::Error::new(kind, text));
                 done.io_completed(error.map_or(Ok(()), Err));
@@ -179,12 +186,13 @@ impl<R: AsyncRuntime> Writer<R> {
                 Job::Truncate { last } if failed.is_ok() => failed = self.truncate(last).await,
                 Job::Reset { to } if failed.is_ok() => {
                     failed = self.reset(to).await;
-                    purge = Some(to.index);
+                    purge = purge.max(Some(to.index));
                 }
-                Job::Purge { upto } => purge = Some(upto),
+                Job::Purge { upto } => purge = purge.max(Some(upto)),
+                Job::Cut { done } if failed.is_ok() => failed = self.cut(done).await,
                 Job::Committed { position } => self.committed = self.committed.max(Some(position)),
                 Job::Sync { done } => syncs.push(done),
-                Job::Truncate { .. } | Job::Reset { .. } | Job::Close { .. } => {}
+                Job::Truncate { .. } | Job::Reset { .. } | Job::Cut { .. } | Job::Close { .. } => {}
             }
         }
         failed?;
@@ -201,12 +209,16 @@ impl<R: AsyncRuntime> Writer<R> {
     async fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let position = position(&entry.log_id);
         let at = v1::Position::from(position);
-        match payload_to_v2(&entry.payload) {
-            v2::Payload::First(payload) => {
+        match (self.keys.current(), payload_to_v2(&entry.payload)) {
+            (Some(key), payload) => {
+                let (content, key) = (key.encrypt_entry(&(at, payload)), key.number());
+                self.put(|durable| v3::Entry { durable, key, content: content.clone() }).await?;
+            }
+            (None, v2::Payload::First(payload)) => {
                 let payload = || payload.clone();
                 self.put(|durable| v1::Entry { durable, position: at, payload: payload() }).await?;
             }
-            v2::Payload::Limited(limited) => {
+            (None, v2::Payload::Limited(limited)) => {
                 let limited = || limited.clone();
                 self.put(|durable| v2::Entry { durable, position: at, limited: limited() }).await?;
             }
@@ -225,6 +237,15 @@ impl<R: AsyncRuntime> Writer<R> {
     async fn reset(&mut self, to: Position) -> io::Result<()> {
         self.put(|durable| v1::Reset { durable, to: to.into() }).await?;
         self.last = Some(to);
+        Ok(())
+    }
+
+    async fn cut(&mut self, done: oneshot::Sender<u64>) -> io::Result<()> {
+        self.flush().await?;
+        self.begin_segment(0).await?;
+        let ends = self.segments.iter().filter_map(|segment| segment.last);
+        // Who asked may have stopped.
+        let _ = done.send(ends.map(|last| last.index).max().unwrap_or(0));
         Ok(())
     }
 
@@ -391,6 +412,7 @@ impl<R: AsyncRuntime> Job<R> {
             Self::Truncate { .. }
             | Self::Reset { .. }
             | Self::Purge { .. }
+            | Self::Cut { .. }
             | Self::Committed { .. }
             | Self::Sync { .. }
             | Self::Close { .. } => 0,

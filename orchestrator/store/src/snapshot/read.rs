@@ -14,8 +14,21 @@ use crate::view::View;
 /// How much is read at once. A block that is larger is read whole.
 const READ_BYTES: usize = 256 * 1024;
 
-/// The state in a file, and the file's length.
-pub(crate) async fn read(file: &Arc<dyn DiskFile>) -> Result<(State, u64), StoreError> {
+/// The state in a file, and the file's length. Records that are `known` are shared with that view, so that a member which is behind
+/// does not hold the state twice.
+pub(crate) async fn read(
+    file: &Arc<dyn DiskFile>,
+    known: &View,
+) -> Result<(State, u64), StoreError> {
+    walk(file, Some(known)).await
+}
+
+/// The same, but the state has no records: they are only checked.
+pub(crate) async fn check(file: &Arc<dyn DiskFile>) -> Result<(State, u64), StoreError> {
+    walk(file, None).await
+}
+
+async fn walk(file: &Arc<dyn DiskFile>, known: Option<&View>) -> Result<(State, u64), StoreError> {
     let mut input = Input { file, offset: 0, window: Vec::new(), begin: 0, checksum: 0 };
     let head: v1::SnapshotHead = input.expect().await?;
     let mut content = Content::new(&head);
@@ -23,7 +36,7 @@ pub(crate) async fn read(file: &Arc<dyn DiskFile>) -> Result<(State, u64), Store
         let (checksum, position) = (input.checksum, input.position());
         let frame = input.peek().await?;
         if frame.is::<v1::SnapshotRecords>() {
-            content.records(frame.decode().map_err(damaged)?);
+            content.records(frame.decode().map_err(damaged)?, known);
         } else if frame.is::<v1::SnapshotOutcomes>() {
             content.outcomes(frame.decode().map_err(damaged)?);
         } else if frame.is::<v1::SnapshotEnd>() {
@@ -109,6 +122,8 @@ struct Content {
     view: View,
     outcomes: Outcomes,
     outcome_count: u64,
+    /// Records that were checked and not kept.
+    passed: u64,
 }
 
 impl Content {
@@ -117,12 +132,18 @@ impl Content {
             view: View::empty(Revision(head.revision)),
             outcomes: Outcomes::after(head.forgotten),
             outcome_count: 0,
+            passed: 0,
         }
     }
 
-    fn records(&mut self, block: v1::SnapshotRecords) {
-        for record in block.records {
-            self.view.insert(Arc::new(Record::from(record)));
+    fn records(&mut self, block: v1::SnapshotRecords, known: Option<&View>) {
+        let Some(known) = known else {
+            self.passed += block.records.len() as u64;
+            return;
+        };
+        for record in block.records.into_iter().map(Record::from) {
+            let same = known.get(&record.key).filter(|known| ***known == record).cloned();
+            self.view.insert(same.unwrap_or_else(|| Arc::new(record)));
         }
     }
 
@@ -138,7 +159,9 @@ impl Content {
     }
 
     fn finish(self, head: v1::SnapshotHead) -> Result<State, StoreError> {
-        if self.view.len() as u64 != head.records || self.outcome_count != head.outcomes {
+        if self.view.len() as u64 + self.passed != head.records
+            || self.outcome_count != head.outcomes
+        {
             return Err(damaged(FormatError::Corrupt));
         }
         let announced: BTreeMap<_, _> = head

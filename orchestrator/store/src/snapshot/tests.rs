@@ -48,7 +48,7 @@ fn state(keys: u64, value_bytes: usize) -> State {
 }
 
 fn open(disk: &MemoryDisk) -> Result<(Snapshots, Option<State>), StoreError> {
-    block_on(Snapshots::open(Arc::new(disk.clone()), MEMBER, Bugs::NONE))
+    block_on(Snapshots::open((Arc::new(disk.clone()), Arc::default()), MEMBER, Bugs::NONE))
 }
 
 fn assert_same(one: &State, other: &State) {
@@ -149,4 +149,25 @@ fn distrusted_snapshot_is_written_again_from_memory() {
     block_on(snapshots.write(&written)).unwrap();
     assert!(!snapshots.is_distrusted());
     assert_same(&written, &open(&disk.after_power_cut()).unwrap().1.unwrap());
+}
+
+#[test]
+fn snapshot_that_arrives_while_the_key_changes_gets_the_new_one_and_shares_what_is_known() {
+    let (state, sent, disk) = (state(100, 100), MemoryDisk::new(), MemoryDisk::new());
+    block_on(open(&sent).unwrap().0.write(&state)).unwrap();
+    let with_keys = |disk: &MemoryDisk| {
+        let files = (Arc::new(disk.clone()) as _, crate::keys::tests::keys(disk));
+        block_on(Snapshots::open(files, MEMBER, Bugs::NONE)).unwrap()
+    };
+    let (snapshots, _) = with_keys(&disk);
+    let installed = block_on(async {
+        let file = snapshots.begin_incoming().await.unwrap();
+        file.0.write(0, sent.contents("snapshot").unwrap().into()).await.unwrap();
+        snapshots.keys.add(0, 0, false).await.unwrap();
+        snapshots.keys.forget_former().await.unwrap();
+        let arrived = snapshots.finish_incoming(file).await.unwrap();
+        snapshots.install(arrived, &state.view).await.unwrap()
+    });
+    assert!(installed.view.records().zip(state.view.records()).all(|(a, b)| Arc::ptr_eq(a, b)));
+    assert_same(&with_keys(&disk.after_power_cut()).1.unwrap(), &state);
 }

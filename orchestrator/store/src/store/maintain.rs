@@ -1,4 +1,4 @@
-//! What a member does unasked, once in a while: snapshots, compaction of the history, telling the
+//! What a member does unasked, once in a while: snapshots, getting rid of a former key, compaction of the history, telling the
 //! others what it understands and using what all do, and noticing that the consensus has stopped.
 
 use std::sync::Weak;
@@ -6,7 +6,9 @@ use std::sync::Weak;
 use openraft::AsyncRuntime;
 use openraft::async_runtime::{Instant, WatchReceiver};
 
+use super::rotation::Rotation;
 use super::{Core, stopped};
+use crate::config::LogLimits;
 use crate::disk::passes;
 use crate::error::StoreError;
 use crate::member::FeatureLevel;
@@ -38,11 +40,13 @@ struct Marks<R: AsyncRuntime> {
     announced: bool,
     /// Up to where openraft was last asked to let go of the log; asking for less would take that back.
     purged: u64,
+    rotation: Rotation,
 }
 
 impl<R: AsyncRuntime> Marks<R> {
     fn new() -> Self {
-        Self { passed: std::collections::VecDeque::new(), announced: false, purged: 0 }
+        let passed = std::collections::VecDeque::new();
+        Self { passed, announced: false, purged: 0, rotation: Rotation::default() }
     }
 }
 
@@ -54,14 +58,19 @@ impl<R: AsyncRuntime> Core<R> {
         {
             tracing::warn!(%error, "a snapshot could not be made");
         }
+        self.rotate(&mut marks.rotation).await;
         self.purge(marks).await;
         self.compact(marks).await;
         self.announce(marks).await;
         self.raise().await;
     }
 
+    fn limits(&self) -> LogLimits {
+        self.config.log.for_state(self.replica.view().bytes() as u64)
+    }
+
     fn wants_snapshot(&self) -> bool {
-        let limits = &self.config.log;
+        let limits = self.limits();
         let covered = self.snapshots.current().and_then(|snapshot| snapshot.applied);
         let applied = self.replica.applied_index();
         let behind = applied.saturating_sub(covered.map_or(0, |covered| covered.index));
@@ -87,12 +96,14 @@ impl<R: AsyncRuntime> Core<R> {
     /// Lets go of the log behind the snapshot, but for what members that are a little behind may need: so many records, and
     /// fewer if those are large.
     async fn purge(&self, marks: &mut Marks<R>) {
-        let limits = &self.config.log;
+        let limits = self.limits();
         let Some(covered) = self.snapshots.current().and_then(|snapshot| snapshot.applied) else {
             return;
         };
         let by_number = covered.index.checked_sub(limits.keep_records);
-        let by_size = self.log.index_leaving(limits.snapshot_bytes / 2);
+        // What is kept counts towards the next snapshot.
+        let kept_bytes = (self.config.log.snapshot_bytes / 2).max(limits.snapshot_bytes / 8);
+        let by_size = self.log.index_leaving(kept_bytes);
         let Some(upto) = by_number.max(by_size) else { return };
         let upto = upto.min(covered.index);
         // What a slow follower still reads is kept for now, so the same is asked again until it is done.

@@ -24,6 +24,7 @@ use crate::consensus::{TypeConfig, membership, position};
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::fence::Fence;
+use crate::keys::Keys;
 use crate::log::Log;
 use crate::log::recover::{self, Recovered, recover};
 use crate::log::vote::VoteFile;
@@ -48,12 +49,14 @@ pub(super) async fn open<R: AsyncRuntime>(
     disk: Arc<dyn Disk>,
     transport: Arc<dyn Transport>,
 ) -> Result<Store<R>, StoreError> {
-    let loaded = load(&config, &disk).await?;
+    let keys = Arc::new(Keys::open(&*disk, config.encryption).await?);
+    let loaded = load(&config, &disk, &keys).await?;
     if let Some(level) = loaded.state.as_ref().map(|state| state.level)
         && level > config.supports
     {
         return Err(StoreError::TooNew { required: level, supported: config.supports });
     }
+    give_first_key(&config, &keys, &loaded).await?;
     let replica = Replica::new(config.history, config.bugs);
     if let Some(state) = loaded.state {
         replica.install(state);
@@ -63,15 +66,8 @@ pub(super) async fn open<R: AsyncRuntime>(
     let memory = std::mem::take(&mut recovered.memory);
     let (mut log, queue) = Log::<R>::new(memory, vote);
     let shared = (log.shared.clone(), queue);
-    let segment_bytes = config.log.segment_bytes;
-    let writer = Writer::<R>::new(
-        disk.clone(),
-        config.member,
-        segment_bytes,
-        shared,
-        recovered,
-        config.bugs,
-    );
+    let (files, bytes) = ((disk.clone(), keys.clone()), config.log.segment_bytes);
+    let writer = Writer::<R>::new(files, config.member, bytes, shared, recovered, config.bugs);
     // A task that is not joined runs on.
     drop(R::spawn(writer.run()));
     let applied = replica.state().applied;
@@ -108,6 +104,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     let core = Arc::new(Core {
         config,
         disk,
+        keys,
         transport,
         log,
         replica,
@@ -127,6 +124,16 @@ pub(super) async fn open<R: AsyncRuntime>(
         drop(R::spawn(inquire::inquire(Arc::downgrade(&core), others)));
     }
     Ok(Store { core })
+}
+
+async fn give_first_key(config: &Config, keys: &Keys, loaded: &Loaded) -> Result<(), StoreError> {
+    let begins = config.encryption.and_then(|encryption| encryption.begins_seconds);
+    let blank = loaded.state.is_none() && loaded.recovered.segments.is_empty() && !loaded.damaged;
+    let Some(now_seconds) = begins.filter(|_| blank && keys.current().is_none()) else {
+        return Ok(());
+    };
+    let added = keys.add(0, now_seconds, true).await;
+    added.map_err(|error| StoreError::disk("keeping the first key", error))
 }
 
 /// Whom a voter has to ask before it takes part again. What a member without a vote keeps decides nothing, and nobody goes on without
@@ -163,11 +170,16 @@ async fn settle<R: AsyncRuntime>(
     }
 }
 
-async fn load(config: &Config, disk: &Arc<dyn Disk>) -> Result<Loaded, StoreError> {
+async fn load(
+    config: &Config,
+    disk: &Arc<dyn Disk>,
+    keys: &Arc<Keys>,
+) -> Result<Loaded, StoreError> {
     let (member, bugs) = (config.member, config.bugs);
     let (vote_file, vote) = VoteFile::open(&**disk, member, bugs).await?;
-    let opened = Snapshots::open(disk.clone(), member, bugs).await;
-    let mut recovered = recover(&**disk, member, bugs).await?;
+    let files = || (disk.clone(), keys.clone());
+    let opened = Snapshots::open(files(), member, bugs).await;
+    let mut recovered = recover(&**disk, keys, member, bugs).await?;
     let already = recover::is_marked(&**disk).await?;
     let voted = recovered.memory.last().is_none_or(|last| last.term == 0) || vote.is_some();
     if !voted {
@@ -178,7 +190,7 @@ async fn load(config: &Config, disk: &Arc<dyn Disk>) -> Result<Loaded, StoreErro
     let (snapshots, state, lost) = match opened {
         Ok((snapshots, state)) => (snapshots, state, None),
         Err(StoreError::Damaged { what }) => {
-            (Snapshots::damaged(disk.clone(), member, bugs), None, Some(what))
+            (Snapshots::damaged(files(), member, bugs), None, Some(what))
         }
         Err(error) => return Err(error),
     };
@@ -193,7 +205,7 @@ async fn load(config: &Config, disk: &Arc<dyn Disk>) -> Result<Loaded, StoreErro
     if let Some(what) = &damage {
         let mut members = last_membership(state.as_ref(), &recovered);
         if members.is_none() {
-            members = Snapshots::peek_membership(&**disk).await?;
+            members = snapshots.peek_membership().await?;
         }
         // If not even that is left, then a leader will say who the members are, or there is none
         // and this one stays damaged, which its status says.
@@ -212,7 +224,7 @@ async fn load(config: &Config, disk: &Arc<dyn Disk>) -> Result<Loaded, StoreErro
         if hole || state.is_none() && recovered.memory.previous.is_some() {
             recover::discard(&**disk).await?;
         }
-        recovered = recover(&**disk, member, bugs).await?;
+        recovered = recover(&**disk, keys, member, bugs).await?;
     }
     fit(&mut recovered, state.as_ref());
     recovered.memory.vote = vote;

@@ -1,7 +1,5 @@
 //! Answers to the messages of other members.
 
-use std::sync::Arc;
-
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{
@@ -13,12 +11,13 @@ use crate::consensus::{
     Entry, SnapshotMeta, StoredMembership, TypeConfig, ballot, log_id, payload_from_v2, position,
     raft_membership, vote,
 };
-use crate::disk::{DiskFile, passes};
+use crate::disk::passes;
 use crate::error::StoreError;
 use crate::fence::Sender;
 use crate::format::{FormatError, v1};
+use crate::keys::file::Opened;
 use crate::member::MemberId;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{self, Snapshot};
 use crate::state::{Command, Reply};
 use crate::transport::{Message, MessageKind};
 
@@ -28,7 +27,7 @@ pub(super) struct Incoming {
     vote: v1::Ballot,
     applied: Option<v1::Position>,
     total: u64,
-    file: Arc<dyn DiskFile>,
+    file: Opened,
     offset: u64,
 }
 
@@ -252,11 +251,12 @@ impl<R: AsyncRuntime> Core<R> {
             None => return Ok(v1::Reply::SnapshotNext(0)),
         };
         let length = part.bytes.len() as u64;
-        expected
-            .file
-            .write(part.offset, part.bytes.clone())
-            .await
-            .map_err(|error| no_room(&error))?;
+        let written = snapshot::append(&*expected.file.0, part.offset, part.bytes.clone()).await;
+        if let Err(error) = written {
+            // After a sync that has failed, nobody knows what the file has.
+            incoming.take_if(|_| !passes(&error));
+            return Err(no_room(&error));
+        }
         expected.offset += length;
         if expected.offset < part.total && length > 0 {
             return Ok(v1::Reply::SnapshotNext(expected.offset));

@@ -215,11 +215,13 @@ async fn member_whose_disk_breaks_says_that_it_has_stopped_and_one_that_is_shut_
         store.initialise(vec![member(1)]).await.unwrap();
         write(&store, "/a", "1").await;
         let failure = store.failure();
+        assert_eq!(store.disk_failure(), None);
         if breaks {
             disk.break_down();
             store.transact(put_one("/a", "2")).await.unwrap_err();
             let reason = tokio::time::timeout(crate::cluster::PATIENCE, failure).await.unwrap();
             assert_eq!(store.status().stopped, Some(reason));
+            assert_eq!(store.disk_failure().as_deref(), Some("the disk is broken"));
             continue;
         }
         store.shutdown().await;

@@ -5,5 +5,6 @@ mod disks;
 mod members;
 mod model;
 mod recovery;
+mod rest;
 mod stores;
 mod versions;

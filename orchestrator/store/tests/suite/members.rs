@@ -215,6 +215,22 @@ async fn feature_level_waits_for_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revisions_leap_on_all_members_and_none_before_can_be_watched_from() {
+    let cluster = Cluster::start(3, LogLimits::default()).await;
+    let leader = cluster.leader().await;
+    write(&leader, "/a", "1").await;
+    let follower = cluster.stores.values().find(|it| !it.standing().leads).unwrap();
+    follower.leap(Revision(1000), podium_store::TransactionId(1 << 100)).await.unwrap();
+    follower.leap(Revision(500), podium_store::TransactionId(1 << 101)).await.unwrap();
+    assert_eq!(write(&leader, "/a", "2").await, Revision(1002));
+    for store in cluster.stores.values() {
+        assert_eq!(store.read().await.unwrap().revision(), Revision(1002));
+        assert_eq!(store.status().feature_level, FeatureLevel::LEAP);
+        assert!(matches!(store.watch("/", Revision(700)), Err(StoreError::TooOld { .. })));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limit_of_bytes_counts_once_every_member_knows_it_and_all_decide_alike() {
     let mut cluster = Cluster::start(2, small_log()).await;
     let limited = |key: &str, value: &str, limit| {

@@ -61,7 +61,11 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
     if has(&[": manifest ", ": blob "]) && !has(&["unexpected answer", "digest mismatch"]) {
         return unreachable(pod, &image, &said);
     }
-    let next = "Use an image that is whole and for this node's processor; if the registry is busy, wait: the node tries again";
+    let next = if has(&[" is not signed by "]) {
+        "Sign it (`cosign sign --key`) with a key that imageSignatures has for it in the machines' config"
+    } else {
+        "Use an image that is whole and for this node's processor; if the registry is busy, wait: the node tries again"
+    };
     Finding::new(Reason::PullFailed, format!("the image {image} cannot be pulled ({said})"), next)
 }
 

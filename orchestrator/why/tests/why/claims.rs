@@ -52,6 +52,21 @@ fn a_pod_says_what_its_claim_lacks() {
 }
 
 #[test]
+fn a_replicated_claim_says_what_its_copies_lack() {
+    let mut world = unplaced("0/3 nodes are available: 3 node(s) had no copy that is in sync.");
+    let mut bound = claim("late", "Bound");
+    let lacking = condition("VolumeDegraded", "True", "the copy on n2 is stale");
+    bound["status"]["conditions"] = json!([lacking]);
+    world.put(CLAIMS, "shop/data", bound.clone());
+    says(&world.at(DATA), Reason::VolumeDegraded, "on n2 is stale", "podium volumes");
+    bound["status"]["conditions"][0]["type"] = json!("VolumeClosed");
+    world.put(CLAIMS, "shop/data", bound);
+    for about in ["pod.a", DATA] {
+        says(&world.at(about), Reason::VolumeClosed, "on n2 is stale", "accept-loss data -n shop");
+    }
+}
+
+#[test]
 fn a_pod_waits_for_the_node_that_still_has_its_volume() {
     let mut pod = waiting("ContainerCreating", "");
     pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);

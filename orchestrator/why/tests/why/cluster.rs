@@ -13,6 +13,7 @@ fn what_a_node_says_of_itself_gets_a_next_step() {
     for (kind, reason, next) in [
         ("DiskPressure", Reason::DiskFull, "spec.nodeName=n2"),
         ("DiskSlow", Reason::DiskSlow, "kubectl drain n2"),
+        ("DiskFailing", Reason::DiskFailing, "replace the disk"),
         ("ClockSkewed", Reason::ClockSkewed, "machine.time.servers"),
         ("MTUTooLarge", Reason::MTUTooLarge, "mtu"),
         ("NameserversSilent", Reason::NameserversSilent, "machine.network.nameservers"),

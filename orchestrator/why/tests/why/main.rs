@@ -1,10 +1,12 @@
 //! Faults as the cluster writes them down, and what is said of them. That it does write so, the campaign `troubles` shows.
 
+mod backups;
 mod balancers;
 mod budget;
 mod claims;
 mod cluster;
 mod pods;
+mod size;
 mod workloads;
 mod world;
 

@@ -127,7 +127,14 @@ impl World {
 
     pub(crate) fn look(&self) -> Look<'_> {
         let now = ago(0).parse().expect("a time");
-        Look { state: self, now, sees_all: true, leaderless: None, store_is_full: false }
+        Look {
+            state: self,
+            now,
+            sees_all: true,
+            leaderless: None,
+            store_is_full: false,
+            pod_network: None,
+        }
     }
 
     pub(crate) fn tenant(&self) -> Look<'_> {

@@ -43,7 +43,7 @@ impl Pull<'_> {
         diff_id: &Digest,
     ) -> Result<(), PullError> {
         let alone = self.getting.hold(&layer.digest).await;
-        if self.store.layer(diff_id).is_dir() {
+        if self.has_whole(std::slice::from_ref(diff_id)).await? {
             return Ok(());
         }
         let path = self.store.download(&layer.digest);

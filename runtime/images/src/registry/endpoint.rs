@@ -82,6 +82,19 @@ impl Endpoint {
         self.whole(response, most, &what).await
     }
 
+    /// The index of what refers to a manifest, whole.
+    pub(crate) async fn referrers(
+        &self,
+        repository: &str,
+        digest: &str,
+        most: usize,
+    ) -> Result<Bytes, RegistryError> {
+        let what = format!("referrers of {digest}");
+        let url = self.url(repository, &format!("referrers/{digest}"));
+        let response = self.get(repository, &url, HeaderMap::new(), &what).await?;
+        self.whole(response, most, &what).await
+    }
+
     /// A small blob, whole.
     pub(crate) async fn blob(
         &self,

@@ -105,6 +105,19 @@ async fn archives_of_skopeo_are_loaded_under_their_own_names() {
 }
 
 #[tokio::test]
+async fn an_archive_gets_no_image_past_the_rule_for_signatures() {
+    let (mut machine, archive) = (offline(), tar(&layout(&redis(), NAME, "amd64")));
+    load(&machine, &archive, None).await.unwrap();
+    let (images, keys) = ("k8s.gcr.io".to_owned(), vec![vec![0; 91]]);
+    machine.config.signatures = vec![podium_images::SignatureRule { images, keys }];
+    machine.reopen();
+    assert_eq!(machine.images.usable(&NAME.parse().unwrap(), &[]).await.unwrap(), None);
+    let said = load(&machine, &archive, None).await.unwrap_err().to_string();
+    assert!(said.contains("imageSignatures asks for a signature of k8s.gcr.io"), "{said}");
+    load(&machine, &archive, Some("own.example/redis:1")).await.unwrap();
+}
+
+#[tokio::test]
 async fn loaded_image_outlives_a_full_disk_and_a_restart_until_it_is_let_go() {
     let (mut machine, name) = (offline(), NAME.parse().unwrap());
     load(&machine, &tar(&layout(&redis(), NAME, "amd64")), None).await.unwrap();

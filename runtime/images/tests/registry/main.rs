@@ -5,6 +5,7 @@ mod files;
 mod loading;
 mod neighbours;
 mod server;
+mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

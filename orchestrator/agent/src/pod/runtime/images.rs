@@ -32,7 +32,7 @@ impl PodRuntime {
     }
 
     pub(super) async fn inspect_image(&self, container: String, image: &str) -> PodEvent {
-        let found = match self.host.env.images.get(image).await {
+        let found = match self.host.env.images.get(image, &self.credentials()).await {
             Ok(found) => found,
             Err(error) => {
                 tracing::warn!(pod = %self.name, image, %error, "the image store cannot be asked");
@@ -83,7 +83,8 @@ impl PodRuntime {
     async fn volume_image(&self, source: &ImageVolumeSource) -> Result<Pinned, String> {
         let reference = source.reference.as_deref().unwrap_or_default();
         let images = &self.host.env.images;
-        let here = images.get(reference).await.map_err(|error| error.to_string())?;
+        let here =
+            images.get(reference, &self.credentials()).await.map_err(|error| error.to_string())?;
         let image = match (source.pull_policy.as_deref(), here) {
             (Some("Never"), None) => {
                 return Err(format!("{reference} is not here, and its pull policy is Never"));
@@ -110,7 +111,7 @@ impl PodRuntime {
     }
 
     /// The pod's registry credentials, as far as they can be found.
-    fn credentials(&self) -> Vec<String> {
+    pub(super) fn credentials(&self) -> Vec<String> {
         let pod = self.pod();
         let secrets = pod
             .spec

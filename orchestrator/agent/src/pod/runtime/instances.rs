@@ -165,8 +165,7 @@ impl PodRuntime {
     }
 
     pub(super) async fn stop_instance(&self, instance: &Instance, force: bool) {
-        let signal =
-            if force { signals::KILL } else { self.stop_signal(&instance.container).await };
+        let signal = if force { signals::KILL } else { self.stop_signal(&instance.container) };
         let shim = self.shim();
         let id = instance.id();
         let sent = tokio::time::timeout(SIGNAL_LIMIT, shim.signal(&id, signal, force)).await;
@@ -176,7 +175,7 @@ impl PodRuntime {
     }
 
     /// The signal that asks a container to stop: the spec's, the image's, or SIGTERM.
-    async fn stop_signal(&self, container: &str) -> i32 {
+    fn stop_signal(&self, container: &str) -> i32 {
         let pod = self.pod();
         let spec = spec::container(&pod, container);
         let spec = spec.as_deref();
@@ -184,17 +183,11 @@ impl PodRuntime {
         if let Some(name) = lifecycle.and_then(|lifecycle| lifecycle.stop_signal.as_deref()) {
             return signals::number(name).unwrap_or(signals::TERM);
         }
-        let image = match self.known(|known| known.images.get(container).cloned()) {
-            Some(image) => Some(image),
-            None => {
-                let reference = spec.and_then(|spec| spec.image.as_deref()).unwrap_or_default();
-                self.host.env.images.get(reference).await.ok().flatten()
-            }
+        let name = match self.known(|known| known.images.get(container).cloned()) {
+            Some(image) => image.stop_signal,
+            None => spec.and_then(|spec| self.host.env.images.stop_signal(spec.image.as_deref()?)),
         };
-        image
-            .and_then(|image| image.stop_signal)
-            .and_then(|name| signals::number(&name))
-            .unwrap_or(signals::TERM)
+        name.and_then(|name| signals::number(&name)).unwrap_or(signals::TERM)
     }
 
     /// What a shim says of a container, in the words of the machine.

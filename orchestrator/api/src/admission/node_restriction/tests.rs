@@ -197,3 +197,18 @@ fn a_lease_has_the_name_of_its_node() {
     assert_eq!(lease("n4"), Ok(()));
     refused(lease("n1"), "can only access node lease with the same name");
 }
+
+#[test]
+fn only_a_node_whose_copy_is_in_sync_takes_a_replicated_volume() {
+    let volume = |epoch: u64, writer: u32, in_sync: &[u32]| {
+        json!({"metadata": {"name": "v"},
+            "spec": {"lastCopy": 2, "copies": [{"id": 1, "nodeName": "n1"}, {"id": 2, "nodeName": "n4"}]},
+            "status": {"epoch": epoch, "writer": writer, "inSync": in_sync,
+                "copies": [{"id": 1, "phase": "Ready"}, {"id": 2, "phase": "Ready"}]}})
+    };
+    let take = |in_sync: &[u32]| {
+        change(&resources::REPLICATED_VOLUMES, &volume(3, 1, in_sync), &volume(4, 2, in_sync))
+    };
+    assert_eq!(take(&[1, 2]), Ok(()));
+    assert!(take(&[1]).is_err_and(|why| why.ends_with("its copy is not in sync")));
+}

@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 use super::availability::{self, parse};
 use super::discovery::BUILT_IN;
 use super::identity::{EXTRA, GROUP, UID, USER};
-use super::{AGAIN, Aggregator, FRONT_PROXY, FrontProxy, prefix};
+use super::{AGAIN, Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy, prefix};
 use crate::auth::User;
+use crate::auth::certificate::AUTHORITY;
 use crate::calls;
 
 const CONFIG_MAP: &str = "extension-apiserver-authentication";
@@ -53,6 +54,8 @@ impl Aggregator {
             tokio::select! {
                 () = self.changed(&all, seen) => {}
                 () = self.changed(&stored, seen) => {}
+                () = self.changed(AUTHORITY, seen) => {}
+                () = self.changed(FRONT_PROXY_AUTHORITY, seen) => {}
                 _ = store.standing_other_than(standing) => {}
             }
         }

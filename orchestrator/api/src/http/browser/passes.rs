@@ -58,7 +58,8 @@ impl Server {
         })?;
         let end = self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
         let end = end.map_err(Status::internal)?;
-        let text = pass::give(&keys, user, end.as_second()).map_err(Status::internal)?;
+        let named = person::for_pass(user, &self.pipeline.store().local());
+        let text = pass::give(&keys, &named, end.as_second()).map_err(Status::internal)?;
         let mut given =
             reply::json(&json!({"pass": text, "user": user.name, "ends": print_time(end)}));
         given.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

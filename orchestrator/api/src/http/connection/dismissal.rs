@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared, pending};
+use futures::future::{BoxFuture, Shared, pending, select};
 use podium_store::{StoreHandle, WatchError};
 
-use crate::auth::User;
-use crate::auth::person::{self, PEOPLE};
+use crate::auth::{User, person};
 
 /// Who is unknown when it comes stays so long: it is to be told 401, or was let in a moment ago by another server.
 const HEARING: Duration = Duration::from_secs(5);
@@ -20,25 +19,29 @@ pub(in crate::http) type Dismissal = Shared<BoxFuture<'static, ()>>;
 
 /// Of a user that may be removed; of others it never is.
 pub(in crate::http) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> Dismissal {
-    if !user.is_in(PEOPLE) {
-        return pending().boxed().shared();
-    }
+    let Some(key) = person::record_of(user) else { return pending().boxed().shared() };
     let (user, store) = (user.clone(), Arc::clone(store));
-    async move { removed(&user, &*store).await }.boxed().shared()
+    async move { removed(&user, &key, &*store).await }.boxed().shared()
 }
 
-async fn removed(user: &User, store: &dyn StoreHandle) {
+/// Whichever comes first.
+pub(super) fn or(one: Dismissal, other: impl Future<Output = ()> + Send + 'static) -> Dismissal {
+    select(one, other.boxed()).map(drop).boxed().shared()
+}
+
+async fn removed(user: &User, key: &str, store: &dyn StoreHandle) {
     if !person::is_on_record(user, &store.local()) {
         tokio::time::sleep(HEARING).await;
     }
-    let key = person::storage_key(&user.name);
     loop {
         let view = store.local();
         if !person::is_on_record(user, &view) {
             return;
         }
         // Who cannot be watched has to connect anew.
-        let Ok(mut watch) = store.watch(&key, view.revision()) else { return };
+        let Ok(mut watch) = store.watch(key, view.revision()) else { return };
+        // It would keep all that is deleted for as long as the connection lasts.
+        drop(view);
         loop {
             match watch.next().await {
                 Ok(event) if *event.key != *key => {}

@@ -12,6 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulConnection;
+use podium_store::StoreHandle;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -27,7 +28,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::ResolvesServerCert;
 
 use crate::auth::User;
-use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier, user_of};
+use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier};
 use crate::http::browser::Asker;
 use crate::http::watching::closed;
 use crate::http::{Server, audited, metered, receive, reply};
@@ -36,12 +37,13 @@ use crate::status::Status;
 use super::activity::{Activity, Answer, Over, UnderWay};
 use super::aside::{self, Aside, Beginner};
 use super::clients::{Arrival, Clients, Displaced};
-use super::dismissal;
+use super::dismissal::{self, Dismissal};
 use super::guest::{Guest, Kept, Sender};
 use super::limits::{
     ALIVE_INTERVAL, Allowance, CLOSING_TIME, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
 };
 use super::socket::Socket;
+use super::warrant::{Warrant, Warrants};
 
 /// After an error of accept: for a connection that was closed to be gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -72,7 +74,7 @@ pub struct TlsParts {
 /// What it takes to find out who is there, and to serve them.
 struct Door {
     acceptor: TlsAcceptor,
-    admin: AdminKey,
+    warrants: Arc<Warrants>,
     server: Arc<Server>,
     /// Where strangers are served, and everybody is one at first.
     aside: Handle,
@@ -84,13 +86,34 @@ struct Door {
 /// When the CA's certificate cannot be used.
 pub fn tls_config(parts: TlsParts) -> Result<ServerConfig, ServeError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = ClientVerifier::new(parts.authority, parts.admin, provider.clone())
-        .map_err(ServeError::Clients)?;
+    let verifier =
+        ClientVerifier::new(parts.authority, parts.admin, provider).map_err(ServeError::Clients)?;
+    configure(verifier, parts.certificate)
+}
+
+/// The same for the authority and the administrators that a store has at each handshake; `admin` is the key of the machine's config.
+///
+/// # Errors
+/// None that is known.
+pub fn tls_config_on_record(
+    store: Arc<dyn StoreHandle>,
+    certificate: Arc<dyn ResolvesServerCert>,
+    admin: AdminKey,
+) -> Result<ServerConfig, ServeError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    configure(ClientVerifier::on_record(store, admin, provider), certificate)
+}
+
+fn configure(
+    verifier: Arc<ClientVerifier>,
+    certificate: Arc<dyn ResolvesServerCert>,
+) -> Result<ServerConfig, ServeError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(ServeError::Own)?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(parts.certificate);
+        .with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -106,7 +129,11 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let aside = Aside::start();
-    let door = Door { acceptor, admin, server: Arc::clone(&server), aside: aside.handle() };
+    let warrants = Warrants::new(server.pipeline.clone(), admin);
+    // It ends with this function.
+    let mut beside = JoinSet::new();
+    beside.spawn(Arc::clone(&warrants).follow());
+    let door = Door { acceptor, warrants, server: Arc::clone(&server), aside: aside.handle() };
     let door = Arc::new(door);
     let mut shutdown = std::pin::pin!(shutdown);
     let mut connections = JoinSet::new();
@@ -147,17 +174,22 @@ async fn make_room(clients: &Clients, error: &io::Error, complained: &mut Option
 
 /// Finds out who is there, and serves them. Who is known leaves the strangers' thread.
 async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
+    let changes = door.warrants.changes();
     let shaking = {
         let door = Arc::clone(&door);
         async move { handshake(&door, stream, arrival).await }
     };
     let shaken = aside::run(&door.aside, shaking).await.flatten();
-    let Some((stream, user, arrival)) = shaken else { return };
+    let Some((stream, (user, warrant), arrival)) = shaken else { return };
+    let warrant = Arc::new(warrant);
+    let ended = Arc::clone(&door.warrants).ended(Arc::clone(&warrant), changes);
+    let dismissal = dismissal::or(dismissal::of(&user, door.server.pipeline.store()), ended);
     let (server, is_stranger) = (Arc::clone(&door.server), user.is_anonymous());
     let (proven, begins_known) = watch::channel(false);
     let beginner = Beginner { home: Handle::current(), proven: begins_known.clone() };
     let serving = async move {
-        connection(stream, (user, arrival), &server, (proven, beginner)).await;
+        connection(stream, (user, arrival), (warrant, dismissal), &server, (proven, beginner))
+            .await;
     };
     if is_stranger {
         aside::serve(&door.aside, serving, begins_known).await;
@@ -168,10 +200,10 @@ async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
 
 /// Finds out who is there; `None` if that takes too long, or others need the place.
 async fn handshake(
-    Door { acceptor, admin, server, .. }: &Door,
+    Door { acceptor, warrants, server, .. }: &Door,
     stream: TcpStream,
     mut arrival: Arrival,
-) -> Option<(TlsStream<TcpStream>, User, Arrival)> {
+) -> Option<(TlsStream<TcpStream>, (User, Warrant), Arrival)> {
     let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(ALIVE_INTERVAL / 3);
     // Events are small and wanted now; who is cut off is to be noticed. Without the options both only come later.
     let _ = stream.set_nodelay(true);
@@ -187,7 +219,7 @@ async fn handshake(
     };
     match shaken {
         Ok(Ok(stream)) => {
-            let user = user_of(stream.get_ref().1.peer_certificates(), admin);
+            let user = warrants.give(stream.get_ref().1.peer_certificates())?;
             Some((stream, user, arrival))
         }
         Ok(Err(error)) => {
@@ -205,11 +237,11 @@ async fn handshake(
 async fn connection(
     stream: TlsStream<TcpStream>,
     (user, arrival): (User, Arrival),
+    (warrant, dismissal): (Arc<Warrant>, Dismissal),
     server: &Arc<Server>,
     (proven, beginner): (watch::Sender<bool>, Beginner),
 ) {
     let (name, address) = (user.name.clone(), arrival.address);
-    let dismissal = dismissal::of(&user, server.pipeline.store());
     let Some((client, held, mut displaced)) = server.clients.identify(arrival, user) else {
         return tracing::debug!(user = name, "has too many connections, or its kind has");
     };
@@ -232,6 +264,7 @@ async fn connection(
         }
         // For those to whom it is passed on.
         request.extensions_mut().insert(address);
+        request.extensions_mut().insert(Arc::clone(&warrant));
         let answering =
             async move { Ok(answer(&server, &guest, sender, under_way, request).await) };
         Either::Right(Box::pin(answering))

@@ -170,7 +170,7 @@ impl Server {
     }
 
     /// Gives a body to `take`, which may refuse it at any time.
-    async fn upload<T, F: Future<Output = Result<T, Status>>>(
+    pub(in crate::http) async fn upload<T, F: Future<Output = Result<T, Status>>>(
         &self,
         context: &Context<'_>,
         body: Incoming,

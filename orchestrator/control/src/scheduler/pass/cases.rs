@@ -125,7 +125,7 @@ impl<'a> Pass<'a> {
         let mut due = std::mem::take(&mut self.docket.due);
         due.sort_by_key(|(until, ..)| *until);
         for (_, pod, case) in due {
-            if self.asked >= super::MOST_ASKED {
+            if self.candidates.asked() >= super::MOST_ASKED {
                 return self.plan.wake(FIRST_REST);
             }
             if !self.docket.busy.contains(&case.lane) && !self.ask(pod, &case.lane, case.failures) {
@@ -170,7 +170,6 @@ impl<'a> Pass<'a> {
     }
 
     fn group_of(&mut self, pod: &'a Pod) -> Group<'a> {
-        self.asked += self.candidates.nodes.len();
         Group::new(&self.candidates, &pod.likeness, &pod.spec)
     }
 

@@ -12,6 +12,11 @@ use crate::validation::{Path, Report};
 /// `leases.coordination.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("coordination.k8s.io", "leases");
 
+/// The one in `kube-system` that says who leads the cluster.
+pub const LEADER: &str = "podium-leader";
+/// Its annotation while the leader has more to do than it can: how far it is behind, for people.
+pub const BEHIND: &str = "podium.dev/behind";
+
 pub(in crate::kinds) fn definition() -> Definition {
     Definition { unconditional_update: false, ..Definition::new(RESOURCE, "Lease", Lease) }
 }

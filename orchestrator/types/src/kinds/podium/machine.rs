@@ -3,7 +3,8 @@
 //! A Machine is the computer under a Node of the same name. Its spec is what other machines need in order to reach it, its
 //! status is what the machine tells about itself. Who runs pods, and how full it is, stands in the Node.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::NodeAddress;
@@ -26,6 +27,12 @@ use crate::validation::{Path, Report, range, text};
 
 /// `machines.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machines");
+
+/// On a Machine: those of its addresses at which a voter has met its key, with commas between them. No node writes it.
+pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
+
+/// An annotation: the key of the machine's store is to have at least this number.
+pub const STORE_KEY: &str = "podium.dev/store-key";
 
 const MERGE: &[Mark] = &[("MachineStatus", "conditions", by("type"))];
 
@@ -140,6 +147,36 @@ pub struct Machine {
     pub status: Option<MachineStatus>,
 }
 
+impl Machine {
+    /// The addresses that it says it has.
+    #[must_use]
+    pub fn claimed_addresses(&self) -> BTreeSet<IpAddr> {
+        let listed = self.status.iter().flat_map(|status| &status.addresses);
+        let endpoint = self.spec.endpoint.iter().filter_map(|it| it.parse::<SocketAddr>().ok());
+        let listed = listed.filter_map(|it| it.address.parse().ok());
+        listed.chain(endpoint.map(|it| it.ip())).collect()
+    }
+
+    /// See [`PROVEN_ADDRESSES`]; `None` of one that nobody has looked at, as versions before did not.
+    #[must_use]
+    pub fn proven_addresses(&self) -> Option<BTreeSet<IpAddr>> {
+        let text = self.metadata.annotations.as_ref()?.get(PROVEN_ADDRESSES)?;
+        Some(text.split(',').filter_map(|address| address.trim().parse().ok()).collect())
+    }
+
+    /// Whether it says that it votes, which no other machine can begin to say.
+    #[must_use]
+    pub fn votes(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.voter == Some(true))
+    }
+
+    /// Whether an address that it claims counts as its own. A voter is believed: it could write the proof itself.
+    #[must_use]
+    pub fn has_proven(&self, address: IpAddr) -> bool {
+        self.votes() || self.proven_addresses().is_none_or(|proven| proven.contains(&address))
+    }
+}
+
 /// How other machines reach this one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -178,7 +215,7 @@ impl MachineSpec {
     }
 }
 
-/// A blank machine that the cluster has booted. All but `approved` is the word of a stranger.
+/// A blank machine that the cluster has booted, or one whose token asks for approval. All but `approved` is the word of a stranger.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Newcomer {
@@ -248,9 +285,27 @@ pub struct MachineStatus {
     /// What is left for new volumes of the class `local`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub room: Vec<Room>,
+    /// With what its log and snapshots are encrypted, if it has some and they are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store_key: Option<StoreKey>,
     /// `Ready` and others.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
+}
+
+/// The key of one machine's copy of the store.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StoreKey {
+    /// Each is higher than the one before.
+    pub number: i64,
+    /// When it was made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub made_at: Option<Time>,
+    /// Whether the one before it is still on the disk, or files that are in the clear.
+    pub rotating: bool,
+    /// Whether it lies on an encrypted STATE; if not, who has the disk has the key.
+    pub sealed: bool,
 }
 
 /// One step of a boot.

@@ -103,7 +103,12 @@ fn check_otlp(report: &mut Report, path: &Path<'_>, otlp: &Value) {
 }
 
 /// The first of the `schemes` is the one with TLS.
-fn check_receiver(report: &mut Report, path: &Path<'_>, receiver: &Value, schemes: &[&str]) {
+pub(super) fn check_receiver(
+    report: &mut Report,
+    path: &Path<'_>,
+    receiver: &Value,
+    schemes: &[&str],
+) {
     let (endpoint, field) = (text(receiver, "endpoint"), path.child("endpoint"));
     if endpoint.is_empty() {
         report.required(&field, "");

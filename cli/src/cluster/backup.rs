@@ -1,0 +1,266 @@
+//! `podium backup`: gives a cluster the key of its backups, takes one, and looks into those that there are.
+//!
+//! When backups are taken by themselves, the BackupPlan says. Bringing one back is [`restore`].
+
+pub(crate) mod restore;
+mod source;
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use podium_backup::archive::Archive;
+use podium_backup::format::Root;
+use podium_backup::{Key, Reader, wire};
+use podium_types::kinds::podium::backup_plan::CONDITIONS;
+use serde_json::{Value, json};
+
+use super::objects::{list, text};
+use super::socket;
+use crate::connect::{Api, Where, api};
+use crate::exit::Exit;
+use crate::{output, progress, secret};
+use source::{KeyFile, Source, runtime};
+
+const PLAN: &str = "/apis/podium.dev/v1/backupplans/cluster";
+/// The first backup of large volumes takes hours.
+const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+/// Between two looks at the plan.
+const PAUSE: Duration = Duration::from_millis(500);
+/// For a worker's connection, and each of its bytes.
+const WORKER_PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Give the cluster the key of its backups; the file is made if it is not there.
+    Key(GiveKey),
+    /// Take a backup into one file.
+    Save(Save),
+    /// Have everything done now that the BackupPlan asks for, and wait for it.
+    Now(Where),
+    /// Show the backups in a bucket or a file.
+    List(Source),
+    /// Read a backup whole and check it, as a rehearsal does.
+    Check(Source),
+    /// Get the copy of the state that a worker keeps; it needs no voter.
+    Fetch(Fetch),
+}
+
+/// Which key.
+#[derive(Debug, Args)]
+pub(crate) struct GiveKey {
+    /// Keep it away from the machines: without it no backup can be read.
+    file: PathBuf,
+    /// In place of another. Backups of that one stay where they are, and are not pruned any more.
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// Where to.
+#[derive(Debug, Args)]
+pub(crate) struct Save {
+    /// It is written when the backup is whole, and has been checked.
+    file: PathBuf,
+    #[command(flatten)]
+    key: KeyFile,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// From which worker, and where to.
+#[derive(Debug, Args)]
+pub(crate) struct Fetch {
+    /// It is written when the copy is whole, and has been checked.
+    file: PathBuf,
+    /// The worker, as `10.0.2.14`.
+    #[arg(long, value_name = "ADDRESS", value_parser = socket::<{ wire::COPY_PORT }>)]
+    from: SocketAddr,
+    #[command(flatten)]
+    key: KeyFile,
+}
+
+pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
+    match command {
+        Command::Key(options) => give_key(&options.at.api(dir)?, options),
+        Command::Save(options) => save(&options.at.api(dir)?, options),
+        Command::Now(at) => now(&at.api(dir)?),
+        Command::List(source) => show(source),
+        Command::Check(source) => {
+            let (key, shelf) = source.open()?;
+            tell(&check(Reader { key: &key, shelf: &*shelf }, source.backup.as_deref())?)
+        }
+        Command::Fetch(options) => fetch(options),
+    }
+}
+
+fn path(end: &str) -> String {
+    format!("{}{end}", wire::PATH)
+}
+
+fn give_key(api: &Api, GiveKey { file, replace, .. }: &GiveKey) -> anyhow::Result<()> {
+    let held = api.read(&path(wire::KEY))?;
+    let own = file.exists().then(|| source::read_key(file)).transpose()?;
+    let is_same = |held: &str| own.as_ref().is_some_and(|own| own.fingerprint() == held);
+    if let Some(held) = held["fingerprint"].as_str().filter(|held| !is_same(held) && !replace) {
+        anyhow::bail!(
+            "the cluster has another key, {held}; --replace gives it this one for the backups to come"
+        );
+    }
+    let key = match own {
+        Some(key) => key,
+        None => {
+            let key = Key::new(secret::random()?);
+            secret::write(file, &key.text())?;
+            std::fs::File::open(file)?.sync_all()?;
+            key
+        }
+    };
+    api::json(&api.request("PUT", &path(wire::KEY), "text/plain", key.text().as_bytes())?)?;
+    let (fingerprint, file) = (key.fingerprint(), file.display());
+    let words = format!(
+        "Backups have the key {fingerprint}. Keep {file} away from the machines: none can be read without it."
+    );
+    output::tell(&json!({"fingerprint": fingerprint}), words)
+}
+
+fn save(api: &Api, Save { file, key, .. }: &Save) -> anyhow::Result<()> {
+    let key = key.read()?;
+    if let Some(held) = api.read(&path(wire::KEY))?["fingerprint"].as_str() {
+        anyhow::ensure!(held == key.fingerprint(), "the cluster has another key, {held}");
+    }
+    keep(file, &key, |to| match api.follow(&path(wire::ARCHIVE))? {
+        Ok(stream) => progress::during("taking the backup", || stream.copy_to(to)),
+        Err(refusal) => api::text(&refusal).map(drop),
+    })
+}
+
+fn fetch(Fetch { file, from, key }: &Fetch) -> anyhow::Result<()> {
+    let key = key.read()?;
+    keep(file, &key, |to| {
+        let mut worker = TcpStream::connect_timeout(from, WORKER_PATIENCE).map_err(|error| {
+            Exit::Unreachable.because(format!("{from} offers no copy ({error}): is it a worker?"))
+        })?;
+        worker.set_read_timeout(Some(WORKER_PATIENCE))?;
+        worker.write_all(&key.ticket())?;
+        // No store is so large: what has no end there is cut short.
+        let bytes = progress::during("fetching the copy", || {
+            std::io::copy(&mut worker.take(16 << 30), to)
+        })?;
+        anyhow::ensure!(bytes > 0, "{from} has no copy of this key");
+        Ok(())
+    })
+}
+
+/// Gives a file its name when it is a backup that can be restored: an older one of that name stays until then.
+fn keep(
+    file: &Path,
+    key: &Key,
+    write: impl FnOnce(&mut std::fs::File) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let folder = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut new =
+        tempfile::NamedTempFile::new_in(folder).with_context(|| folder.display().to_string())?;
+    write(new.as_file_mut())?;
+    new.as_file().sync_all()?;
+    let root = check(Reader { key, shelf: &Archive::open(new.reopen()?)? }, None)?;
+    new.persist(file).with_context(|| file.display().to_string())?;
+    std::fs::File::open(folder)?.sync_all()?;
+    tell(&root)
+}
+
+fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Root> {
+    let rehearse = async {
+        let root = reader.root(name).await?;
+        reader.rehearse(&root).await?;
+        anyhow::Ok(root)
+    };
+    let runtime = runtime()?;
+    progress::during("checking the backup", || runtime.block_on(rehearse))
+}
+
+/// One that lacks a volume is an error, after it was told.
+fn tell(root: &Root) -> anyhow::Result<()> {
+    let (object, words) = described(root);
+    output::tell(&object, format!("{words}; it can be restored"))?;
+    if root.failed.is_empty() {
+        return Ok(());
+    }
+    let lines: Vec<String> =
+        root.failed.iter().map(|(_, why)| format!("\n  {}", output::harmless(why))).collect();
+    Err(Exit::Trouble
+        .because(format!("the volumes of these claims could not be read:{}", lines.concat())))
+}
+
+fn described(root: &Root) -> (Value, String) {
+    let Root { records, volumes, failed, .. } = root;
+    let volume = |it: &podium_backup::format::Volume| json!({"handle": it.handle, "node": it.node, "bytes": it.bytes, "taken": it.taken});
+    let object = json!({
+        "name": root.name(), "records": records, "volumes": volumes.iter().map(volume).collect::<Vec<_>>(),
+        "failed": failed.iter().map(|(handle, why)| json!({"handle": handle, "why": why})).collect::<Vec<_>>(),
+    });
+    let lacking =
+        if failed.is_empty() { String::new() } else { format!(", failed: {}", failed.len()) };
+    (object, format!("{}  records: {records}, volumes: {}{lacking}", root.name(), volumes.len()))
+}
+
+fn show(source: &Source) -> anyhow::Result<()> {
+    let (key, shelf) = source.open()?;
+    let (reader, runtime) = (Reader { key: &key, shelf: &*shelf }, runtime()?);
+    let mut names = runtime.block_on(reader.names())?;
+    names.retain(|name| source.backup.as_ref().is_none_or(|wanted| wanted == name));
+    if names.is_empty() {
+        return Err(
+            Exit::NotFound.because(format!("there is no backup of the key {}", key.fingerprint()))
+        );
+    }
+    let one = |name: &String| match runtime.block_on(reader.root(Some(name))) {
+        Ok(root) => described(&root),
+        Err(error) => {
+            (json!({"name": name, "error": error.to_string()}), format!("{name}  {error}"))
+        }
+    };
+    let (backups, lines): (Vec<Value>, Vec<String>) = names.iter().map(one).unzip();
+    output::tell(&json!({"backups": backups}), lines.join("\n"))
+}
+
+fn now(api: &Api) -> anyhow::Result<()> {
+    let requested = json!({"spec": {"requested": jiff::Timestamp::now().to_string()}});
+    let plan = api.send("PATCH", PLAN, &requested)?;
+    anyhow::ensure!(plan["spec"]["suspend"] != true, "the BackupPlan is suspended (spec.suspend)");
+    let generation = plan["metadata"]["generation"].as_i64();
+    let look = || {
+        let plan = api.read(PLAN)?;
+        let is_new = |it: &&Value| it["observedGeneration"].as_i64() >= generation;
+        let said: Vec<Value> =
+            list(&plan, "/status/conditions").iter().filter(is_new).cloned().collect();
+        let wanted =
+            match (plan["spec"]["s3"].is_null(), plan["status"]["backup"]["succeeded"].is_null()) {
+                (true, _) => 1,
+                // There is nothing to rehearse.
+                (false, true) => CONDITIONS.len() - 1,
+                (false, false) => CONDITIONS.len(),
+            };
+        Ok((said.len() >= wanted).then_some(said))
+    };
+    let said =
+        progress::during("the leader follows the plan", || progress::until(PATIENCE, PAUSE, look))?
+            .ok_or_else(|| {
+                Exit::Late.because("it is not done yet: `kubectl get backupplan` says when it is")
+            })?;
+    let line = |it: &Value| {
+        format!("{:12}{:7}{}", text(it, "/type"), text(it, "/status"), text(it, "/message"))
+    };
+    output::tell(
+        &json!({"conditions": said}),
+        said.iter().map(line).collect::<Vec<_>>().join("\n"),
+    )?;
+    match said.iter().find(|it| it["status"] != "True") {
+        Some(wrong) => Err(Exit::Trouble.because(format!("not {}", text(wrong, "/type")))),
+        None => Ok(()),
+    }
+}

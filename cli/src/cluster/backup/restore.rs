@@ -1,0 +1,238 @@
+//! `podium restore`: makes a new cluster the one of a backup.
+//!
+//! The backup is read here, so the machines need neither the bucket nor the key before they get it with everything else. What is decided
+//! for good stands in the cluster's store; so after any interruption the same command goes on, and sends no volume twice.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::Args;
+use futures::TryStreamExt as _;
+use podium_backup::Reader;
+use podium_backup::format::{Records, Root, Volume};
+use podium_backup::restore::{Belongs, Moving, Rooms, belongs, next_revision, place};
+use podium_backup::wire::{self, Beginning, Delivery, Phase, Piece, Restoring};
+use podium_peer::frame;
+use podium_qemu_tests::node_api::Session;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::path;
+use super::source::{Source, runtime};
+use crate::cluster::objects::{MACHINES, list, text};
+use crate::connect::api::{self, escaped};
+use crate::connect::{Api, Where};
+use crate::{output, progress};
+
+/// Of one transaction: well within what the store takes, with a record of the largest size more.
+const BATCH: (usize, usize) = (500, 1 << 20);
+/// A machine says nothing while it puts a volume on its disk.
+const LIMIT: Duration = Duration::from_secs(1800);
+/// A machine says what room it has within seconds of joining.
+const ROOM_PATIENCE: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// What, and into which cluster.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    source: Source,
+    /// Which machine gets the volumes of one that there was, as `n1=rack4`; by the room that they have if left out.
+    #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = pair)]
+    place: Vec<(String, String)>,
+    /// Give these up, because they are damaged in the backup: their claims are Lost afterwards.
+    #[arg(long, value_name = "HANDLES", value_delimiter = ',')]
+    without_volumes: Vec<String>,
+    #[command(flatten)]
+    at: Where,
+}
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let (old, new) = text.split_once('=').ok_or("not two names with = between them")?;
+    Ok((old.to_owned(), new.to_owned()))
+}
+
+/// One run of the command.
+struct Restore<'a> {
+    api: &'a Api,
+    reader: Reader<'a>,
+    runtime: &'a tokio::runtime::Runtime,
+    root: &'a Root,
+}
+
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);
+    let reader = Reader { key: &key, shelf: &*shelf };
+    let begun: Option<Restoring> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
+    // The bucket may have a later backup by now.
+    let unfinished =
+        begun.as_ref().filter(|it| it.phase != Phase::Done).map(|it| it.backup.as_str());
+    let mut root =
+        runtime.block_on(reader.root(options.source.backup.as_deref().or(unfinished)))?;
+    root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
+    let (name, mut steps) = (root.name(), Steps::default());
+    let restore = Restore { api: &api, reader, runtime: &runtime, root: &root };
+    let identity = steps.take("checking the state", || restore.identity())?;
+    let restoring = steps.take("clearing the cluster", || {
+        let places = match begun {
+            Some(begun) => begun.places,
+            None => restore.places(&options.place.iter().cloned().collect())?,
+        };
+        restore.begin(places, identity.clone())
+    })?;
+    if restoring.phase != Phase::Done {
+        let moving = Moving::new(&root, &restoring.places);
+        let rest = (|| {
+            steps.take("volumes", || {
+                root.volumes.iter().try_for_each(|it| restore.volume(&moving, it))
+            })?;
+            steps.take("objects", || restore.objects(&moving))?;
+            steps.take("identity", || restore.post(&about(wire::END, &name), &identity))
+        })();
+        rest.context(
+            "the restore is not done, and nothing runs until it is; the same command goes on",
+        )?;
+    }
+    let moved =
+        restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
+    let words = format!(
+        "{}This is the cluster of {name}, with its authority: the old kubeconfigs count, with the new address.\n\
+         Its BackupPlan, if it has one, is suspended.",
+        moved.collect::<String>()
+    );
+    output::tell(&json!({"backup": name, "places": restoring.places, "steps": steps.0}), words)
+}
+
+/// What was done, with its seconds.
+#[derive(Default)]
+struct Steps(Vec<Value>);
+
+impl Steps {
+    fn take<T>(
+        &mut self,
+        what: &str,
+        work: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let begun = Instant::now();
+        let done = progress::during(what, work)?;
+        let seconds = begun.elapsed().as_secs_f64();
+        progress::note(format!("{seconds:6.1} s  {what}"));
+        self.0.push(json!({"step": what, "seconds": seconds}));
+        Ok(done)
+    }
+}
+
+fn about(end: &str, what: &str) -> String {
+    format!("{}?{}={}", path(end), wire::ABOUT, escaped(what))
+}
+
+impl Restore<'_> {
+    /// Reads all of the state for it: no cluster is given up for a backup that is damaged there.
+    fn identity(&self) -> anyhow::Result<Records> {
+        let (mut state, mut identity) = (self.reader.state(self.root), Records::new());
+        while let Some(records) = self.runtime.block_on(state.try_next())? {
+            identity.extend(records.into_iter().filter(|it| belongs(&it.0) == Belongs::Identity));
+        }
+        Ok(identity)
+    }
+
+    fn places(
+        &self,
+        wished: &BTreeMap<String, String>,
+    ) -> anyhow::Result<BTreeMap<String, String>> {
+        let mut rooms = Rooms::new();
+        if !self.root.volumes.is_empty() {
+            progress::until(ROOM_PATIENCE, PAUSE, || {
+                let machines = self.api.items(MACHINES)?;
+                let members = machines.iter().filter(|it| !it["spec"]["identityKey"].is_null());
+                let disk = |it: &Value| {
+                    (text(it, "/disk").to_owned(), it["bytes"].as_u64().unwrap_or_default())
+                };
+                let room = |it: &Value| {
+                    (
+                        text(it, "/metadata/name").to_owned(),
+                        list(it, "/status/room").iter().map(disk).collect(),
+                    )
+                };
+                rooms = members.map(room).collect();
+                Ok(rooms.values().all(|disks| !disks.is_empty()).then_some(()))
+            })?;
+        }
+        place(self.root, rooms, wished).map_err(|why| anyhow!(why))
+    }
+
+    fn begin(
+        &self,
+        places: BTreeMap<String, String>,
+        identity: Records,
+    ) -> anyhow::Result<Restoring> {
+        let revision = next_revision(self.root, jiff::Timestamp::now());
+        let (backup, settings) = (self.root.name(), self.root.settings.clone());
+        let beginning = Beginning { backup, revision, settings, places, identity };
+        Ok(serde_json::from_value(self.post(&path(wire::RESTORE), &beginning)?)?)
+    }
+
+    fn volume(&self, moving: &Moving<'_>, volume: &Volume) -> anyhow::Result<()> {
+        let handle = &volume.handle;
+        let (machine, file) = moving
+            .file(volume)
+            .with_context(|| format!("{handle} was left out when the restore began"))?;
+        let delivery = Delivery { backup: self.root.name(), machine: machine.to_owned(), file };
+        let path = about(wire::VOLUME, &serde_json::to_string(&delivery)?);
+        let send = || {
+            // What the machine has already is not asked for.
+            let headers = "Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n";
+            let mut session = self.api.begin("POST", &path, headers, Some(LIMIT))?;
+            let mut answer = session.answer()?;
+            if answer.status == 100 {
+                let mut parts = self.reader.parts(volume);
+                while let Some((at, data)) = self.runtime.block_on(parts.try_next())? {
+                    self.say(&mut session, &Piece::Bytes(at, data.into()))?;
+                }
+                self.say(&mut session, &Piece::End)?;
+                session.say(b"0\r\n\r\n")?;
+                answer = session.answer()?;
+            }
+            api::json(&answer).map(drop)
+        };
+        send().with_context(|| format!("the volume {handle}, for {machine}"))
+    }
+
+    /// One frame, as one chunk of the body.
+    fn say(&self, session: &mut Session, piece: &Piece) -> anyhow::Result<()> {
+        let mut bytes = Vec::new();
+        self.runtime.block_on(frame::say(&mut bytes, piece, LIMIT))?;
+        session.say(&[format!("{:x}\r\n", bytes.len()).as_bytes(), &bytes, b"\r\n"].concat())
+    }
+
+    fn objects(&self, moving: &Moving<'_>) -> anyhow::Result<()> {
+        let (mut state, path) =
+            (self.reader.state(self.root), about(wire::RECORDS, &self.root.name()));
+        let (mut batch, mut bytes, mut read) = (Records::new(), 0, 0);
+        while let Some(records) = self.runtime.block_on(state.try_next())? {
+            read += records.len() as u64;
+            for (key, value) in records.into_iter().filter(|it| belongs(&it.0) == Belongs::Objects)
+            {
+                bytes += key.len() + value.len();
+                batch.extend(moving.rewrite(key, value)?);
+                if batch.len() >= BATCH.0 || bytes >= BATCH.1 {
+                    self.post(&path, &std::mem::take(&mut batch))?;
+                    bytes = 0;
+                }
+            }
+        }
+        ensure!(
+            read == self.root.records,
+            "the backup has {read} records of {}",
+            self.root.records
+        );
+        self.post(&path, &batch).map(drop)
+    }
+
+    fn post(&self, path: &str, body: &impl Serialize) -> anyhow::Result<Value> {
+        let body = postcard::to_stdvec(body)?;
+        api::json(&self.api.request("POST", path, "application/octet-stream", &body)?)
+    }
+}

@@ -1,0 +1,99 @@
+//! Where backups lie, and their key, as the command line says them.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use clap::Args;
+use podium_backup::archive::Archive;
+use podium_backup::{Bucket, Key, Shelf};
+use podium_types::kinds::podium::backup_plan::BackupBucket;
+
+use crate::exit::Exit;
+
+const HEADING: &str = "Which bucket";
+
+/// The key.
+#[derive(Debug, Args)]
+pub(crate) struct KeyFile {
+    /// The file of `podium backup key`.
+    #[arg(long, value_name = "FILE", default_value = "backup.key")]
+    key: PathBuf,
+}
+
+/// Which backups.
+#[derive(Debug, Args)]
+pub(crate) struct Source {
+    /// A file, or `s3://BUCKET/PREFIX` with `$AWS_ACCESS_KEY_ID` and `$AWS_SECRET_ACCESS_KEY`.
+    #[arg(value_name = "SOURCE")]
+    from: String,
+    /// One by its name; the latest if left out.
+    #[arg(long, value_name = "NAME")]
+    pub(super) backup: Option<String>,
+    #[command(flatten)]
+    key: KeyFile,
+    /// As `spec.s3.endpoint` of the BackupPlan. `$SSL_CERT_FILE` names its authority, if that is not public.
+    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL", help_heading = HEADING)]
+    s3_endpoint: Option<String>,
+    /// As `spec.s3.region`.
+    #[arg(long, value_name = "REGION", env = "AWS_REGION", default_value = "us-east-1", help_heading = HEADING)]
+    s3_region: String,
+    /// As `spec.s3.virtualHosted`.
+    #[arg(long, help_heading = HEADING)]
+    s3_virtual_hosted: bool,
+}
+
+impl KeyFile {
+    pub(super) fn read(&self) -> anyhow::Result<Key> {
+        read_key(&self.key)
+    }
+}
+
+pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
+    let about = || format!("the key {}", file.display());
+    Key::parse(&std::fs::read(file).with_context(about)?).with_context(about)
+}
+
+impl Source {
+    pub(super) fn open(&self) -> anyhow::Result<(Key, Box<dyn Shelf>)> {
+        let key = self.key.read()?;
+        let Some(place) = self.from.strip_prefix("s3://") else {
+            let file = std::fs::File::open(&self.from).with_context(|| self.from.clone())?;
+            return Ok((key, Box::new(Archive::open(file).with_context(|| self.from.clone())?)));
+        };
+        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let at = BackupBucket {
+            endpoint: self
+                .s3_endpoint
+                .clone()
+                .ok_or_else(|| Exit::Usage.because("a bucket needs --s3-endpoint"))?,
+            bucket: bucket.to_owned(),
+            prefix: prefix.to_owned(),
+            region: self.s3_region.clone(),
+            virtual_hosted: self.s3_virtual_hosted,
+            ..BackupBucket::default()
+        };
+        let variable = |name: &str| {
+            std::env::var(name).map_err(|_| Exit::Usage.because(format!("a bucket needs ${name}")))
+        };
+        let access = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
+        let bucket = Bucket::new(client()?, &at, access, &key)?;
+        Ok((key, Box::new(bucket)))
+    }
+}
+
+/// One that trusts whom this computer trusts.
+fn client() -> anyhow::Result<reqwest::Client> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?;
+    let tls = tls.with_root_certificates(roots).with_no_client_auth();
+    Ok(reqwest::Client::builder().tls_backend_preconfigured(tls).build()?)
+}
+
+/// With a thread of its own, so that what comes from a bucket is taken while the cluster is spoken to.
+pub(super) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()
+}

@@ -1,0 +1,224 @@
+//! `podium rotate`: other keys for the cluster, while everything runs.
+//!
+//! The cluster carries a rotation on by itself, so a command that is broken off has lost nothing but the renewal of the caller's
+//! kubeconfig, which `podium rotate kubeconfig` makes up for.
+
+mod admin;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clap::{Args, Subcommand};
+use podium_qemu_tests::credentials::NewKey;
+use serde_json::{Value, json};
+
+use super::objects::{list, text};
+use crate::connect::{Api, Where};
+use crate::exit::Exit;
+use crate::kubeconfig::{self, Context, merge};
+use crate::{output, progress};
+
+const PATH: &str = "/podium/v1/rotation";
+/// A new key signs after some seconds, and after as many more for each leader that dies meanwhile.
+const LIMIT: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum What {
+    /// Show which keys the cluster has, and until when.
+    Status(Where),
+    /// Give the cluster another certificate authority, and renew your kubeconfig.
+    Authority(Authority),
+    /// Have tokens of ServiceAccounts signed by another key.
+    Tokens(Tokens),
+    /// Put another key in the place of the administrator's, and revoke that.
+    Admin(admin::Options),
+    /// Have each voter encrypt the state on its disk with another key.
+    StoreKeys(super::store_keys::Options),
+    /// Bring your kubeconfig up to the cluster's authority. For everybody, after `rotate authority`.
+    Kubeconfig(Where),
+}
+
+/// How the old authority ends.
+#[derive(Debug, Args)]
+pub(crate) struct Authority {
+    /// For so many days the old authority is trusted beside the new one.
+    #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(..=3650))]
+    overlap: u32,
+    /// After a theft: drop the old one at once, and with it the certificates of all people.
+    #[arg(long, conflicts_with = "overlap")]
+    now: bool,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// How the old tokens end.
+#[derive(Debug, Args)]
+pub(crate) struct Tokens {
+    /// After a theft: end all tokens and passes at once. Pods get others within seconds.
+    #[arg(long)]
+    now: bool,
+    #[command(flatten)]
+    at: Where,
+}
+
+pub(crate) fn run(dir: &Path, what: &What) -> anyhow::Result<()> {
+    match what {
+        What::Status(at) => {
+            let keys = at.api(dir)?.read(PATH)?;
+            output::tell(&keys, draw(&keys))
+        }
+        What::Authority(options) => authority(dir, options),
+        What::Tokens(Tokens { now, at }) => {
+            let api = at.api(dir)?;
+            order(&api, &format!("tokens?now={now}"))?;
+            let keys = signing(&api, "/tokens")?;
+            let words = match now {
+                true => {
+                    "All tokens and passes have ended. Pods get others; make anew those that were made by hand."
+                }
+                false => "Tokens that were given count until their ends.",
+            };
+            output::tell(&keys, format!("{}\n{words}", draw(&keys)))
+        }
+        What::Admin(options) => admin::run(dir, options),
+        What::StoreKeys(options) => super::store_keys::run(dir, options),
+        What::Kubeconfig(at) => {
+            let files = renew(&at.api(dir)?, &at.kubeconfigs(dir))?;
+            output::tell(&json!({"kubeconfigs": files}), renewed(&files))
+        }
+    }
+}
+
+fn authority(dir: &Path, Authority { overlap, now, at }: &Authority) -> anyhow::Result<()> {
+    let api = at.api(dir)?;
+    let leads_on = api.read(PATH)?["authority"]["leadsOn"] == true;
+    order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap * 24 * 3600))?;
+    let mut keys = signing(&api, "/authority")?;
+    let files = renew(&api, &at.kubeconfigs(dir)).context(
+        "the authority is another, but your kubeconfig is not: `podium rotate kubeconfig`",
+    )?;
+    let mut words = format!("{}\n{}", draw(&keys), renewed(&files));
+    words += match now {
+        true => {
+            "People's certificates have ended: `podium user remove` and `podium user add` each of them. Until a kubeconfig has the new \
+             authority, whoever has the old one's key can pass for the cluster: hand it over by a way that you trust.\n"
+        }
+        false => {
+            "Before the old one ends, everybody with a kubeconfig runs `podium rotate kubeconfig`, and certificates that were given for a \
+             CertificateSigningRequest are asked for again.\n"
+        }
+    };
+    if !leads_on {
+        words += "The old one is of an earlier version: when it ends, so do clients that know no other. Restart pods that read ca.crt only once.\n";
+    }
+    keys["kubeconfigs"] = json!(files);
+    output::tell(&keys, words)
+}
+
+fn order(api: &Api, what: &str) -> anyhow::Result<Value> {
+    api.send("POST", &format!("{PATH}/{what}"), &Value::Null)
+}
+
+/// The cluster's keys, once none of these waits to sign.
+fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
+    let mut last = String::new();
+    let look = || {
+        let keys = match api.read(PATH) {
+            Ok(keys) => keys,
+            // A leader may have died, and the next one goes on.
+            Err(error)
+                if matches!(Exit::of(&error), Exit::Unreachable | Exit::Trouble | Exit::Failed) =>
+            {
+                last = format!("{error:#}");
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        last = format!("it waits for {:?}", text(&keys, &format!("{of}/waitsFor")));
+        let waits = list(&keys, &format!("{of}/keys")).iter().any(|it| it["stage"] == "Announced");
+        Ok((!waits).then_some(keys))
+    };
+    let found = progress::during("telling everybody of the new key", || {
+        progress::until(LIMIT, PAUSE, look)
+    })?;
+    found.ok_or_else(|| {
+        Exit::Late.because(format!(
+            "the new key does not sign yet ({last}); `podium rotate status` says when it does"
+        ))
+    })
+}
+
+/// Puts the authority, and a person's new certificate, into those of the files that have the old; gives these.
+fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+    let NewKey { key_pem, request } = NewKey::make()?;
+    let given = order(api, &format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request)))?;
+    let mut new: Context = api.context().clone();
+    if new.cluster[merge::AUTHORITY].is_string() {
+        new.cluster[merge::AUTHORITY] = json!(kubeconfig::data(text(&given, "/authority")));
+    }
+    if let Some(certificate) = given["certificate"].as_str() {
+        new.user = kubeconfig::user(certificate, &key_pem);
+    }
+    let tried = Api::new(new.clone()).and_then(|api| api.read("/version"));
+    tried.context(
+        "nothing is written, as it would not work: is there a proxy with a certificate of its own?",
+    )?;
+    merge::follow(files, api.context(), &new)
+}
+
+fn renewed(files: &[PathBuf]) -> String {
+    match files {
+        [] => "No kubeconfig had to be changed.\n".to_owned(),
+        files => files.iter().map(|file| format!("{} is renewed.\n", file.display())).collect(),
+    }
+}
+
+fn draw(keys: &Value) -> String {
+    let mut out = String::new();
+    for (name, part) in
+        [("authority", "authority"), ("front proxy", "frontProxy"), ("tokens", "tokens")]
+    {
+        for key in list(&keys[part], "/keys") {
+            let stage = match (text(key, "/stage"), text(&keys[part], "/waitsFor")) {
+                ("Announced", "") => "trusted, signs soon".to_owned(),
+                ("Announced", object) => format!("trusted, signs when {object} has it"),
+                ("Retired", _) => format!("trusted until {}", text(key, "/until")),
+                _ => "signs".to_owned(),
+            };
+            out += &format!("{name:14} {}  {stage}\n", text(key, "/id"));
+        }
+    }
+    for key in list(keys, "/administrators") {
+        out += &format!("{:14} {}\n", "administrator", key.as_str().unwrap_or_default());
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_key_is_told_with_what_becomes_of_it() {
+        let keys = json!({
+            "authority": {
+                "keys": [{"id": "a", "stage": "Signs"}, {"id": "b", "stage": "Announced"}],
+                "waitsFor": "ConfigMap shop/kube-root-ca.crt",
+            },
+            "frontProxy": null,
+            "tokens": {"keys": [{"id": "c", "stage": "Retired", "until": "2030-01-01T00:00:00Z"}]},
+            "administrators": ["d"],
+        });
+        let expected = "\
+authority      a  signs
+authority      b  trusted, signs when ConfigMap shop/kube-root-ca.crt has it
+tokens         c  trusted until 2030-01-01T00:00:00Z
+administrator  d
+";
+        assert_eq!(draw(&keys), expected);
+    }
+}

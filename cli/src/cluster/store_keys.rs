@@ -1,0 +1,118 @@
+//! `podium rotate store-keys`: each machine that keeps the cluster's state encrypts it with a new key, and destroys the one before.
+//!
+//! The command asks for a higher number by an annotation of each Machine, so one that is off does it when it is back.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use podium_qemu_tests::cluster::api::is_ready;
+use serde_json::{Value, json};
+
+use super::objects::{MACHINES, text, votes};
+use crate::connect::Where;
+use crate::exit::Exit;
+use crate::{output, progress};
+
+const ANNOTATION: &str = "podium.dev/store-key";
+/// Each writes its whole state once.
+const LIMIT: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Options of `podium rotate store-keys`.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Also on machines that have no key yet, because the version before could not read their state. They cannot go back to it then.
+    #[arg(long)]
+    begin: bool,
+    #[command(flatten)]
+    at: Where,
+}
+
+/// Asks, and waits for those that are there.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    for machine in api.items(MACHINES)? {
+        if let Some(number) = next_number(&machine, options.begin) {
+            let path = format!("{MACHINES}/{}", text(&machine, "/metadata/name"));
+            let patch = json!({"metadata": {"annotations": {ANNOTATION: number.to_string()}}});
+            api.send("PATCH", &path, &patch)?;
+        }
+    }
+    let done = progress::during("the voters write their state anew", || {
+        progress::until(LIMIT, PAUSE, || {
+            let mut machines = api.items(MACHINES)?;
+            machines.retain(|it| votes(it) || key(it).is_object());
+            Ok(machines.iter().all(|it| !is_due(it) || !is_ready(it)).then_some(machines))
+        })
+    })?;
+    let late = "not all have a new key yet, and go on; see status.storeKey of their Machines";
+    let machines = done.ok_or_else(|| Exit::Late.because(late))?;
+    let entry = |it: &Value| json!({"name": it["metadata"]["name"], "storeKey": key(it), "done": is_done(it)});
+    let all: Vec<Value> = machines.iter().map(entry).collect();
+    output::tell(&json!({"machines": all}), machines.iter().map(line).collect::<String>())?;
+    if machines.iter().all(is_done) { Ok(()) } else { Err(Exit::Trouble.because("")) }
+}
+
+fn key(machine: &Value) -> &Value {
+    &machine["status"]["storeKey"]
+}
+
+fn number(machine: &Value) -> u64 {
+    key(machine)["number"].as_u64().unwrap_or(0)
+}
+
+fn next_number(machine: &Value, begin: bool) -> Option<u64> {
+    (key(machine).is_object() || (begin && votes(machine))).then(|| number(machine) + 1)
+}
+
+fn is_due(machine: &Value) -> bool {
+    let asked = machine["metadata"]["annotations"][ANNOTATION].as_str();
+    let asked = asked.and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
+    asked > number(machine) || key(machine)["rotating"] == true
+}
+
+fn is_done(machine: &Value) -> bool {
+    key(machine).is_object() && !is_due(machine)
+}
+
+fn line(machine: &Value) -> String {
+    let (name, number) = (text(machine, "/metadata/name"), number(machine));
+    let words = match key(machine)["sealed"].as_bool() {
+        _ if is_due(machine) => "is away, and gets a new key when it is back".to_owned(),
+        _ if number == 0 => {
+            "is in the clear, so that it can go back a version; --begin gives that up".to_owned()
+        }
+        Some(true) => format!("has key {number}, sealed with the machine"),
+        Some(false) | None => {
+            format!("has key {number}; its STATE is not encrypted, so who has its disk has the key")
+        }
+    };
+    format!("{name:8} {words}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(asked: &str, key: &Value) -> Value {
+        json!({"metadata": {"name": "n1", "annotations": {ANNOTATION: asked}}, "status": {"voter": true, "storeKey": key}})
+    }
+
+    #[test]
+    fn a_voter_without_a_key_is_asked_only_if_that_is_said_and_is_not_done() {
+        let clear = machine("", &Value::Null);
+        assert_eq!((next_number(&clear, false), next_number(&clear, true)), (None, Some(1)));
+        assert!(!is_due(&clear) && !is_done(&clear) && line(&clear).contains("--begin"));
+        assert_eq!(next_number(&json!({"status": {"voter": false}}), true), None);
+    }
+
+    #[test]
+    fn a_rotation_is_done_when_the_former_key_is_gone() {
+        let has = |number, rotating| {
+            machine("5", &json!({"number": number, "rotating": rotating, "sealed": true}))
+        };
+        assert!(is_due(&has(4, false)) && is_due(&has(5, true)) && is_done(&has(5, false)));
+        assert_eq!(line(&has(5, false)), "n1       has key 5, sealed with the machine\n");
+    }
+}

@@ -1,0 +1,177 @@
+//! Devices of the kernel's device mapper, each of one target (linux/dm-ioctl.h).
+//!
+//! Why unsafe: the kernel reads and writes memory that we point to, with a layout that only its headers know.
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+
+use nix::errno::Errno;
+
+const CONTROL: &str = "/dev/mapper/control";
+/// Of `struct dm_ioctl`.
+const HEAD_BYTES: u32 = 312;
+/// Of `struct dm_target_spec`; its parameters are behind it.
+const TARGET_BYTES: usize = 40;
+
+const SUSPENDED: u32 = 1 << 1;
+const SKIP_LOCKFS: u32 = 1 << 10;
+const NO_FLUSH: u32 = 1 << 11;
+/// The kernel wipes its copy of the request: a key may be in it.
+const SECURE_DATA: u32 = 1 << 15;
+
+#[derive(Clone, Copy)]
+enum Command {
+    Create = 3,
+    Remove = 4,
+    Resume = 6,
+    Load = 9,
+    Status = 12,
+    Message = 14,
+}
+
+/// `struct dm_ioctl`, and what is behind it.
+#[repr(C)]
+struct Request {
+    version: [u32; 3],
+    data_size: u32,
+    data_start: u32,
+    target_count: u32,
+    open_count: i32,
+    flags: u32,
+    event_and_padding: [u32; 2],
+    device: u64,
+    name: [u8; 128],
+    uuid_and_data: [u8; 136],
+    data: [u8; 1024],
+}
+
+const _: () = assert!(std::mem::offset_of!(Request, data) == HEAD_BYTES as usize);
+
+/// The way to it.
+#[derive(Debug)]
+pub struct DeviceMapper(File);
+
+/// What a device does with all its sectors.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Target {
+    /// `crypt`, `multipath`, `error`; empty for a device that has none yet.
+    pub kind: String,
+    /// Of 512 bytes.
+    pub sectors: u64,
+    /// Its parameters; in a [`Status`], what it says of itself.
+    pub text: String,
+}
+
+/// How a device stands.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Status {
+    /// Its major and minor number.
+    pub device: u64,
+    /// It holds all that it is sent.
+    pub suspended: bool,
+    /// What it does.
+    pub target: Target,
+}
+
+impl DeviceMapper {
+    /// Needs the module `dm_mod`.
+    ///
+    /// # Errors
+    /// The kernel's, as those of all here.
+    pub fn open() -> io::Result<Self> {
+        File::options().read(true).write(true).open(CONTROL).map(Self)
+    }
+
+    /// Makes a device, and gives its major and minor number.
+    ///
+    /// # Errors
+    /// `EBUSY` if there is one of the name.
+    pub fn create(&self, name: &str, target: &Target) -> io::Result<u64> {
+        let device = self.ask(Command::Create, name, &[])?.device;
+        self.replace(name, target).map(|()| device)
+    }
+
+    /// Gives a device another target. What the old one has passed on is waited for; what it holds goes to the new one.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn replace(&self, name: &str, target: &Target) -> io::Result<()> {
+        let (first, status_and_next) = ([0; 8], [0; 8]);
+        let head = [first, target.sectors.to_ne_bytes(), status_and_next].concat();
+        let kind = ended::<16>(target.kind.as_bytes());
+        self.ask(Command::Load, name, &[&head, &kind[..], target.text.as_bytes()].concat())?;
+        self.ask(Command::Resume, name, &[]).map(drop).map_err(Into::into)
+    }
+
+    /// Says something to a device's target.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn tell(&self, name: &str, message: &str) -> io::Result<()> {
+        let sector = [0; 8];
+        self.ask(Command::Message, name, &[&sector, message.as_bytes()].concat())?;
+        Ok(())
+    }
+
+    /// `None` if there is no such device.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn status(&self, name: &str) -> io::Result<Option<Status>> {
+        let answer = match self.ask(Command::Status, name, &[]) {
+            Err(Errno::ENXIO) => return Ok(None),
+            answer => answer?,
+        };
+        let target = read_target(&answer.data).filter(|_| answer.target_count > 0);
+        let suspended = answer.flags & SUSPENDED != 0;
+        Ok(Some(Status { device: answer.device, suspended, target: target.unwrap_or_default() }))
+    }
+
+    /// One that is gone is removed.
+    ///
+    /// # Errors
+    /// `EBUSY` while it is open.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        match self.ask(Command::Remove, name, &[]) {
+            Ok(_) | Err(Errno::ENXIO) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn ask(&self, command: Command, name: &str, data: &[u8]) -> nix::Result<Request> {
+        let mut request = Request {
+            version: [4, 0, 0],
+            data_size: u32::try_from(size_of::<Request>()).unwrap_or_default(),
+            data_start: HEAD_BYTES,
+            target_count: matches!(command, Command::Load).into(),
+            open_count: 0,
+            flags: SECURE_DATA | NO_FLUSH | SKIP_LOCKFS,
+            event_and_padding: [0; 2],
+            device: 0,
+            name: ended(name.as_bytes()),
+            uuid_and_data: [0; 136],
+            data: ended(data),
+        };
+        let code = nix::request_code_readwrite!(0xfd, command as u8, HEAD_BYTES);
+        // SAFETY: the kernel reads and writes at most `data_size` bytes, which are those of a request that lives for the call.
+        let done = unsafe { nix::libc::ioctl(self.0.as_raw_fd(), code, &raw mut request) };
+        Errno::result(done).map(|_| request)
+    }
+}
+
+/// With a zero behind it.
+fn ended<const BYTES: usize>(text: &[u8]) -> [u8; BYTES] {
+    let mut bytes = [0; BYTES];
+    bytes.iter_mut().take(BYTES - 1).zip(text).for_each(|(to, from)| *to = *from);
+    bytes
+}
+
+fn read_target(data: &[u8]) -> Option<Target> {
+    let text = |bytes: &[u8]| {
+        Some(std::ffi::CStr::from_bytes_until_nul(bytes).ok()?.to_string_lossy().into_owned())
+    };
+    let sectors = u64::from_ne_bytes(*data.get(8..)?.first_chunk()?);
+    Some(Target { kind: text(data.get(24..)?)?, sectors, text: text(data.get(TARGET_BYTES..)?)? })
+}

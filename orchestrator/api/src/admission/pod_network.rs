@@ -1,0 +1,84 @@
+//! The pod network holds the config's, every part that a node has, and no address that the cluster knows as something else.
+//!
+//! So a PodNetwork that was a mistake can be made smaller or deleted, for as long as no node has got a part by it.
+
+use std::net::Ipv4Addr;
+
+use futures::future::BoxFuture;
+use podium_types::cidr::Cidr;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr;
+use podium_types::kinds::podium::pod_network;
+use podium_types::object;
+use podium_types::validation::Cause;
+use serde_json::Value;
+
+use super::address_pools::{all, invalid, overlap, owned, pools};
+use super::{Operation, Review, Validating};
+use crate::pipeline::PodRange;
+use crate::pipeline::pod_ranges::given;
+use crate::status::Status;
+
+const FIELD: &str = "spec.cidr";
+
+/// See the module.
+#[derive(Debug)]
+pub struct PodNetworkFits;
+
+impl Validating for PodNetworkFits {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        network: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let is_meant = *review.resource.stored_as() == resources::POD_NETWORKS;
+            let Some(pods) = review.pipeline.config().pods.filter(|_| is_meant) else {
+                return Ok(());
+            };
+            let name = object::name(network);
+            if review.operation == Operation::Delete {
+                let refuse = |why: String| Status::forbidden(&review.resource.names, name, &why);
+                return left_out(review, pods.cidr).map(refuse).map_or(Ok(()), Err);
+            }
+            let cause = pod_network::cidr(network).and_then(|cidr| check(review, pods, cidr));
+            cause.map_or(Ok(()), |it| Err(Status::invalid(&review.resource.kind, name, &[it])))
+        })
+    }
+}
+
+fn check(review: Review<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
+    let refuse = |why: String| invalid(FIELD, &format!("\"{cidr}\": {why}"));
+    if !cidr.holds(pods.cidr) {
+        return Some(refuse(format!("must hold {}, the config's cluster.podCIDR", pods.cidr)));
+    }
+    if pods.network(review.state).holds(cidr) {
+        return left_out(review, cidr).map(refuse);
+    }
+    let ranges = all(review, &resources::SERVICE_CIDRS);
+    let services = ranges.iter().flat_map(service_cidr::ranges);
+    let services = services.chain([review.pipeline.config().service_cidr]);
+    let mut others = pools(review, "");
+    others.extend(services.filter_map(|range| owned(range, "Services")));
+    overlap(FIELD, &Vec::from_iter(owned(cidr, "pods")), &others)
+        .or_else(|| machine_in(review, cidr).map(refuse))
+}
+
+/// Says which part of a node a network does not hold.
+fn left_out(review: Review<'_>, network: Cidr) -> Option<String> {
+    let part = given(review.state).find(|part| !network.holds(*part))?;
+    Some(format!("a node has {part} for its pods, which is not in {network}"))
+}
+
+/// Says which node has an address of its own in a network.
+fn machine_in(review: Review<'_>, network: Cidr) -> Option<String> {
+    let prefix = podium_types::ObjectKey::prefix(&resources::NODES, None);
+    let mut nodes = review.state.range(&prefix);
+    nodes.find_map(|record| {
+        let node: Value = serde_json::from_slice(&record.value).ok()?;
+        let addresses = object::list_at(&node, &["status", "addresses"]).iter();
+        let mut addresses = addresses.filter_map(|it| it["address"].as_str()?.parse().ok());
+        let address: Ipv4Addr = addresses.find(|address| network.gives(*address))?;
+        Some(format!("holds {address}, the address of node {}", object::name(&node)))
+    })
+}

@@ -1,0 +1,121 @@
+//! A backup as one file, or one stream: the objects that a bucket would have, one behind the other.
+//!
+//! ```text
+//!   BEGINNING │ entry … │ end          entry: u8 length of the name │ u32 length of the object, little-endian │ name │ object
+//! ```
+//!
+//! The end is an entry without a name. If it holds something, that is why the writer has given up.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use crate::error::{BackupError, aside};
+use crate::format::OBJECT_BYTES_MAX;
+use crate::shelf::Shelf;
+
+/// The first bytes of each.
+pub const BEGINNING: &[u8; 16] = b"podium backup 1\n";
+/// Of the reason for giving up, no more is told.
+const REASON_BYTES_MAX: u64 = 2048;
+
+/// Names have less than a hundred bytes, and objects at most [`OBJECT_BYTES_MAX`].
+pub(crate) fn entry(name: &str, object: &[u8]) -> Vec<u8> {
+    let length = (object.len() as u32).to_le_bytes();
+    [&[name.len() as u8], &length[..], name.as_bytes(), object].concat()
+}
+
+/// The last bytes of one: `failure` is empty if it is whole.
+#[must_use]
+pub fn end(failure: &str) -> Vec<u8> {
+    entry("", failure.as_bytes())
+}
+
+/// A file that is read.
+#[derive(Debug)]
+pub struct Archive {
+    file: Arc<File>,
+    places: Places,
+}
+
+/// Where each object begins, and how long it is.
+type Places = BTreeMap<String, (u64, usize)>;
+
+impl Archive {
+    /// Finds the objects. Blocks.
+    ///
+    /// # Errors
+    /// It cannot be read, is none, or is not whole.
+    pub fn open(mut file: File) -> Result<Self, BackupError> {
+        Ok(Self { places: places(&mut file)?, file: Arc::new(file) })
+    }
+}
+
+pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<Places, BackupError> {
+    let unfit = |why: &str| BackupError::NoArchive(why.to_owned());
+    let short = |error: io::Error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => unfit("it is cut short"),
+        _ => error.into(),
+    };
+    let (mut beginning, mut places) = ([0; BEGINNING.len()], Places::new());
+    file.rewind()?;
+    file.read_exact(&mut beginning).map_err(short)?;
+    if beginning != *BEGINNING {
+        return Err(unfit("it begins as something else"));
+    }
+    loop {
+        let mut head = [0; 5];
+        file.read_exact(&mut head).map_err(short)?;
+        let [name_bytes, length @ ..] = head;
+        let (mut name, length) = (vec![0; name_bytes.into()], u32::from_le_bytes(length));
+        file.read_exact(&mut name).map_err(short)?;
+        if name.is_empty() && length == 0 {
+            return Ok(places);
+        } else if name.is_empty() {
+            let mut reason = Vec::new();
+            file.by_ref().take(REASON_BYTES_MAX.min(length.into())).read_to_end(&mut reason)?;
+            return Err(unfit(&String::from_utf8_lossy(&reason).replace(char::is_control, " ")));
+        } else if length as usize > OBJECT_BYTES_MAX {
+            return Err(unfit("one of its parts is too large"));
+        }
+        let at = file.seek(SeekFrom::Current(length.into()))? - u64::from(length);
+        places.insert(String::from_utf8_lossy(&name).into_owned(), (at, length as usize));
+    }
+}
+
+impl Shelf for Archive {
+    fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>> {
+        let names = self.places.keys().filter(|name| name.starts_with(prefix));
+        Box::pin(std::future::ready(Ok(names.cloned().collect())))
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
+        Box::pin(async move {
+            let missing = || BackupError::Missing(name.to_owned());
+            let (at, length) = *self.places.get(name).ok_or_else(missing)?;
+            let (file, mut object) = (Arc::clone(&self.file), vec![0; length]);
+            aside(move || Ok(file.read_exact_at(&mut object, at).map(|()| object)?)).await
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_cut_short_or_was_given_up_is_no_backup() {
+        let read = |bytes: &[u8]| places(&mut io::Cursor::new(bytes)).map_err(|it| it.to_string());
+        let whole = [&BEGINNING[..], &entry("a", b"bc"), &end("")].concat();
+        assert_eq!(read(&whole), Ok(Places::from([("a".to_owned(), (22, 2))])));
+        for length in 0..whole.len() {
+            assert!(read(&whole[..length]).is_err_and(|it| it.contains("cut short")), "{length}");
+        }
+        let given_up = [&BEGINNING[..], &entry("a", b"bc"), &end("no\x1bleader")].concat();
+        assert_eq!(read(&given_up), Err("it is no whole backup: no leader".to_owned()));
+    }
+}

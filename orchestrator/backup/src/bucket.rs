@@ -1,0 +1,168 @@
+//! A folder of a bucket, at a server that speaks S3. Each key has one of its own, so nothing is ever removed by who cannot read it.
+//!
+//! Four requests are used: `PutObject`, `GetObject`, `DeleteObject` and `ListObjectsV2`, signed in their query (Signature Version 4).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use podium_types::kinds::podium::backup_plan::BackupBucket;
+use reqwest::{Method, StatusCode, Url};
+use rusty_s3::actions::ListObjectsV2;
+use rusty_s3::{Credentials, S3Action as _, UrlStyle};
+
+use crate::error::BackupError;
+use crate::format::OBJECT_BYTES_MAX;
+use crate::key::Key;
+use crate::shelf::{Shelf, Sink};
+
+/// As much as servers let clocks differ.
+const SIGNED_FOR: Duration = Duration::from_secs(900);
+/// Before each further attempt. Servers ask to be spared now and then, and a backup is thousands of requests.
+const PAUSES: [Duration; 3] =
+    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
+/// A thousand names each: a list that goes on behind ten terabytes of chunks is taken to have no end.
+const PAGES_MAX: usize = 10_000;
+
+/// See the module.
+#[derive(Debug)]
+pub struct Bucket {
+    client: reqwest::Client,
+    bucket: rusty_s3::Bucket,
+    credentials: Credentials,
+    /// Ends with a slash.
+    folder: String,
+}
+
+impl Bucket {
+    /// No request lives longer.
+    pub const REQUEST_LIMIT: Duration = Duration::from_secs(60);
+
+    /// Asks nothing yet. `access`: the id of an access key, and its secret.
+    ///
+    /// # Errors
+    /// The endpoint and the bucket make no address.
+    pub fn new(
+        client: reqwest::Client,
+        at: &BackupBucket,
+        access: (String, String),
+        key: &Key,
+    ) -> Result<Self, BackupError> {
+        let unfit = |why: String| BackupError::Bucket(format!("has no address: {why}"));
+        let endpoint = Url::parse(&at.endpoint).map_err(|error| unfit(error.to_string()))?;
+        let style = if at.virtual_hosted { UrlStyle::VirtualHost } else { UrlStyle::Path };
+        let bucket = rusty_s3::Bucket::new(endpoint, style, at.bucket.clone(), at.region.clone());
+        let parts = at.prefix.split('/').filter(|part| !part.is_empty());
+        let prefix: String = parts.flat_map(|part| [part, "/"]).collect();
+        Ok(Self {
+            client,
+            bucket: bucket.map_err(|error| unfit(error.to_string()))?,
+            credentials: Credentials::new(access.0, access.1),
+            folder: format!("{prefix}{}/", key.fingerprint()),
+        })
+    }
+
+    /// Removes an object, if it is there. It is not tried again: the reason for it may have passed by then.
+    ///
+    /// # Errors
+    /// The server's.
+    pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
+        let path = self.path(name);
+        let url = self.bucket.delete_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
+        match self.attempt(Method::DELETE, url, Bytes::new()).await? {
+            (StatusCode::NOT_FOUND, _) => Ok(()),
+            answer => accepted(name, answer).map(drop),
+        }
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}{name}", self.folder)
+    }
+
+    async fn ask(&self, method: Method, url: Url, body: Bytes) -> Result<Answer, BackupError> {
+        let may_pass = |status: &StatusCode| status.is_server_error() || status.as_u16() == 429;
+        for pause in PAUSES {
+            match self.attempt(method.clone(), url.clone(), body.clone()).await {
+                Ok(answer) if !may_pass(&answer.0) => return Ok(answer),
+                Ok(_) | Err(_) => tokio::time::sleep(pause).await,
+            }
+        }
+        self.attempt(method, url, body).await
+    }
+
+    async fn attempt(&self, method: Method, url: Url, body: Bytes) -> Result<Answer, BackupError> {
+        // With its signature, the address is as good as a password.
+        let unreached = |error: reqwest::Error| BackupError::Unreached(error.without_url());
+        let request = self.client.request(method, url).body(body).timeout(Self::REQUEST_LIMIT);
+        let (mut answer, mut body) = (request.send().await.map_err(unreached)?, Vec::new());
+        while let Some(part) = answer.chunk().await.map_err(unreached)? {
+            if body.len() + part.len() > OBJECT_BYTES_MAX {
+                return Err(BackupError::Bucket("gives an answer without end".to_owned()));
+            }
+            body.extend_from_slice(&part);
+        }
+        Ok((answer.status(), body))
+    }
+
+    fn listing(&self, prefix: &str, token: Option<String>) -> Url {
+        let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
+        list.with_prefix(self.path(prefix));
+        if let Some(token) = token {
+            list.with_continuation_token(token);
+        }
+        list.sign(SIGNED_FOR)
+    }
+}
+
+type Answer = (StatusCode, Vec<u8>);
+
+/// Of a refusal, only the code is told: the rest may quote the request.
+fn accepted(name: &str, (status, body): Answer) -> Result<Vec<u8>, BackupError> {
+    if status.is_success() {
+        return Ok(body);
+    }
+    let text = String::from_utf8_lossy(&body);
+    let behind = text.split_once("<Code>").unwrap_or_default().1;
+    let code: String = behind.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
+    Err(match code.as_str() {
+        "NoSuchKey" => BackupError::Missing(name.to_owned()),
+        _ => BackupError::Bucket(format!("answers {} {code} about {name}", status.as_u16())),
+    })
+}
+
+impl Shelf for Bucket {
+    fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>> {
+        Box::pin(async move {
+            let (mut names, mut token) = (Vec::new(), None);
+            for _ in 0..PAGES_MAX {
+                let answer = self.ask(Method::GET, self.listing(prefix, token), Bytes::new());
+                let body = accepted(prefix, answer.await?)?;
+                let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body))
+                    .map_err(|_| BackupError::Bucket("gives no list that can be read".into()))?;
+                let own = page.contents.iter().filter_map(|it| it.key.strip_prefix(&self.folder));
+                names.extend(own.map(str::to_owned));
+                token = page.next_continuation_token;
+                if token.is_none() {
+                    return Ok(names);
+                }
+            }
+            Err(BackupError::Bucket("gives a list without end".to_owned()))
+        })
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
+        let path = self.path(name);
+        let url = self.bucket.get_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
+        Box::pin(async move { accepted(name, self.ask(Method::GET, url, Bytes::new()).await?) })
+    }
+}
+
+impl Sink for Bucket {
+    fn put<'a>(&'a self, name: &'a str, sealed: Vec<u8>) -> BoxFuture<'a, Result<(), BackupError>> {
+        let path = self.path(name);
+        let url = self.bucket.put_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
+        Box::pin(async move {
+            accepted(name, self.ask(Method::PUT, url, sealed.into()).await?).map(drop)
+        })
+    }
+}

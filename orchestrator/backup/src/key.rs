@@ -1,0 +1,177 @@
+//! The one secret of a cluster's backups. Its administrator has it, and its voters, who know all that is in a backup anyway.
+//!
+//! ```text
+//!   sealed:  form │ 32 bytes: HMAC of name and form and contents │ the contents by ChaCha20-Poly1305, with a key made of those 32
+//! ```
+//!
+//! So no key seals two different things, and no random number is needed: the same contents are the same bytes again, by which a worker
+//! knows what it has. The name is vouched for too: nothing can be passed off as something else. Each purpose has a key of its own.
+
+use std::fmt::{self, Write as _};
+use std::io::{Read as _, Write as _};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use ring::hmac;
+
+use crate::error::BackupError;
+use crate::format::{Id, OBJECT_BYTES_MAX};
+
+const LABEL: &str = "podium-backup-key-1:";
+/// The forms, which are on disks.
+const PLAIN: u8 = 1;
+const DEFLATED: u8 = 2;
+
+/// See the module.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Key([u8; 32]);
+
+impl Key {
+    /// Of bytes that nobody can guess.
+    #[must_use]
+    pub fn new(random: [u8; 32]) -> Self {
+        Self(random)
+    }
+
+    /// Reads what [`Key::text`] has written.
+    ///
+    /// # Errors
+    /// [`BackupError::NoKey`].
+    pub fn parse(text: &[u8]) -> Result<Self, BackupError> {
+        let encoded = text.trim_ascii().strip_prefix(LABEL.as_bytes());
+        let bytes = encoded.and_then(|it| URL_SAFE_NO_PAD.decode(it).ok());
+        bytes.and_then(|it| it.try_into().ok()).map(Self).ok_or(BackupError::NoKey)
+    }
+
+    /// One line, which is the secret.
+    #[must_use]
+    pub fn text(&self) -> String {
+        format!("{LABEL}{}\n", URL_SAFE_NO_PAD.encode(self.0))
+    }
+
+    /// What it is called: no secret.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        hex(&self.derive("fingerprint", &[])[..8])
+    }
+
+    /// For which a worker gives its copy. It opens nothing.
+    #[must_use]
+    pub fn ticket(&self) -> [u8; 32] {
+        self.derive("ticket", &[])
+    }
+
+    /// What a chunk is called. Without the key nobody can tell whether it holds what he guesses.
+    pub(crate) fn id(&self, contents: &[u8]) -> Id {
+        Id(self.derive("id", &[contents]))
+    }
+
+    /// `pack`: whether it may be compressed, by which its size says something of what is in it.
+    pub(crate) fn seal(&self, name: &str, contents: &[u8], pack: bool) -> Vec<u8> {
+        let packed = pack.then(|| deflate(contents)).flatten();
+        let (form, contents) = packed.as_deref().map_or((PLAIN, contents), |it| (DEFLATED, it));
+        let salt = self.derive("salt", &[name.as_bytes(), &[0, form], contents]);
+        let mut sealed = [&[form], &salt[..], contents].concat();
+        let about = Aad::from([&[form], name.as_bytes()].concat());
+        let body = &mut sealed[1 + salt.len()..];
+        let tag = self.cipher(&salt).seal_in_place_separate_tag(only_nonce(), about, body);
+        sealed.extend_from_slice(tag.expect("no object has 256 GiB").as_ref());
+        sealed
+    }
+
+    /// The contents of what was sealed under this name.
+    pub(crate) fn open(&self, name: &str, mut sealed: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+        let damaged = || BackupError::Damaged(name.to_owned());
+        let (head, body) = sealed.split_first_chunk_mut::<33>().ok_or_else(damaged)?;
+        let about = Aad::from([&head[..1], name.as_bytes()].concat());
+        let opened = self.cipher(&head[1..]).open_in_place(only_nonce(), about, body);
+        let contents = opened.map_err(|_| damaged())?;
+        match head[0] {
+            PLAIN => Ok(contents.to_vec()),
+            DEFLATED => inflate(contents).ok_or_else(damaged),
+            _ => Err(BackupError::Unknown(name.to_owned())),
+        }
+    }
+
+    fn cipher(&self, salt: &[u8]) -> LessSafeKey {
+        let key = UnboundKey::new(&CHACHA20_POLY1305, &self.derive("seal", &[salt]));
+        LessSafeKey::new(key.expect("it takes 32 bytes"))
+    }
+
+    fn derive(&self, purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
+        let own = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), purpose.as_bytes());
+        let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, own.as_ref()));
+        for part in parts {
+            mac.update(part);
+        }
+        mac.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Key({})", self.fingerprint())
+    }
+}
+
+/// Each key is used once.
+fn only_nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}
+
+/// `None` if that saves nothing.
+fn deflate(contents: &[u8]) -> Option<Vec<u8>> {
+    let mut packer = DeflateEncoder::new(Vec::new(), Compression::fast());
+    packer.write_all(contents).ok()?;
+    packer.finish().ok().filter(|packed| packed.len() < contents.len())
+}
+
+fn inflate(packed: &[u8]) -> Option<Vec<u8>> {
+    let mut contents = Vec::new();
+    let mut unpacker = DeflateDecoder::new(packed).take(OBJECT_BYTES_MAX as u64 + 1);
+    unpacker.read_to_end(&mut contents).ok().filter(|bytes| *bytes <= OBJECT_BYTES_MAX)?;
+    Some(contents)
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_sealed_opens_with_its_key_and_its_name_and_all_its_bits() {
+        let (key, contents) = (Key::new([1; 32]), b"swordfish".repeat(20));
+        for pack in [false, true] {
+            let sealed = key.seal("a", &contents, pack);
+            assert_eq!(sealed.len() < contents.len(), pack);
+            assert!(!sealed.windows(9).any(|it| it == b"swordfish"));
+            assert_eq!(key.open("a", sealed.clone()).expect("opened"), contents);
+            assert!(key.open("b", sealed.clone()).is_err());
+            assert!(Key::new([2; 32]).open("a", sealed.clone()).is_err());
+            for at in 0..sealed.len() {
+                let mut flipped = sealed.clone();
+                flipped[at] ^= 1;
+                assert!(matches!(key.open("a", flipped), Err(BackupError::Damaged(_))), "{at}");
+                assert!(key.open("a", sealed[..at].to_vec()).is_err(), "{at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_is_one_line_and_shows_in_no_log() {
+        let key = Key::new([7; 32]);
+        assert_eq!(Key::parse(key.text().as_bytes()).expect("a key"), key);
+        assert!(Key::parse(&key.text().as_bytes()[..40]).is_err());
+        assert_eq!(format!("{key:?}"), format!("Key({})", key.fingerprint()));
+    }
+}

@@ -1,0 +1,138 @@
+//! Reading a backup. Every byte that is given out is one that was put in, at that place.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use serde::de::IgnoredAny;
+
+use crate::error::{BackupError, aside};
+use crate::format::{Id, Page, ROOTS, Records, Root, Stored, Volume, decode, revision_of};
+use crate::key::Key;
+use crate::shelf::Shelf;
+
+/// Chunks that are under way at once: they hide a bucket's round trips, and take a MiB each.
+const AHEAD: usize = 4;
+
+/// See the module.
+#[derive(Clone, Copy)]
+pub struct Reader<'a> {
+    /// What opens it.
+    pub key: &'a Key,
+    /// Where it lies.
+    pub shelf: &'a dyn Shelf,
+}
+
+/// What a rehearsal has read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Rehearsal {
+    /// Of the state.
+    pub records: u64,
+    /// Of volumes, without their zeroes.
+    pub bytes: u64,
+}
+
+impl<'a> Reader<'a> {
+    /// The names of the backups, the latest last.
+    ///
+    /// # Errors
+    /// The shelf's.
+    pub async fn names(&self) -> Result<Vec<String>, BackupError> {
+        let listed = self.shelf.list(ROOTS).await?;
+        let names = listed.iter().filter_map(|name| name.strip_prefix(ROOTS));
+        let sorted: BTreeSet<_> = names.filter_map(|it| Some((revision_of(it)?, it))).collect();
+        Ok(sorted.into_iter().map(|(_, name)| name.to_owned()).collect())
+    }
+
+    /// The backup of this name; without one, the latest.
+    ///
+    /// # Errors
+    /// There is none, or it cannot be read.
+    pub async fn root(&self, name: Option<&str>) -> Result<Root, BackupError> {
+        let name = match name {
+            Some(name) => format!("{ROOTS}{name}"),
+            None => format!("{ROOTS}{}", self.names().await?.pop().ok_or(BackupError::Empty)?),
+        };
+        let Stored::First(root) = decode(&name, &self.open(name.clone()).await?)?;
+        Ok(root)
+    }
+
+    /// The state, some records at a time.
+    #[must_use]
+    pub fn state(self, root: &Root) -> BoxStream<'a, Result<Records, BackupError>> {
+        self.chunks(root.state.clone()).map(|chunk| decode("the state", &chunk?.1)).boxed()
+    }
+
+    /// The parts of a volume that are not zeroes, in order, each with its offset.
+    #[must_use]
+    pub fn parts(self, volume: &Volume) -> BoxStream<'a, Result<(u64, Vec<u8>), BackupError>> {
+        self.chunks(volume.pages.clone())
+    }
+
+    /// Reads all that a restore would, checks it, and keeps nothing.
+    ///
+    /// # Errors
+    /// The first thing that would make a restore fail.
+    pub async fn rehearse(&self, root: &Root) -> Result<Rehearsal, BackupError> {
+        let wrong = |what: String| Err(BackupError::Inconsistent(what));
+        let (mut read, mut state) = (Rehearsal::default(), self.state(root));
+        let places = root.volumes.iter().map(|it| (it.node.clone(), it.node.clone()));
+        let places: BTreeMap<String, String> = places.collect();
+        let moving = crate::restore::Moving::new(root, &places);
+        while let Some(records) = state.try_next().await? {
+            for (key, value) in records {
+                let is_object = key.starts_with("/registry/");
+                if is_object && serde_json::from_slice::<IgnoredAny>(&value).is_err() {
+                    return wrong(format!("{key} is no object"));
+                }
+                moving.rewrite(key, value)?;
+                read.records += 1;
+            }
+        }
+        if read.records != root.records {
+            return wrong(format!("it has {} records of {}", read.records, root.records));
+        }
+        for volume in &root.volumes {
+            let (mut parts, mut count) = (self.parts(volume), 0);
+            while let Some((at, data)) = parts.try_next().await? {
+                if at.saturating_add(data.len() as u64) > volume.bytes {
+                    return wrong(format!("{} has bytes behind its end", volume.handle));
+                }
+                read.bytes += data.len() as u64;
+                count += 1;
+            }
+            if count != volume.chunks {
+                return wrong(format!("{} has {count} chunks of {}", volume.handle, volume.chunks));
+            }
+        }
+        Ok(read)
+    }
+
+    /// Adds these pages and their chunks to what is needed.
+    pub(crate) async fn mark(
+        &self,
+        pages: &[Id],
+        needed: &mut BTreeSet<Id>,
+    ) -> Result<(), BackupError> {
+        for page in pages {
+            needed.extend(self.page(*page).await?.into_iter().map(|(_, id)| id));
+            needed.insert(*page);
+        }
+        Ok(())
+    }
+
+    fn chunks(self, pages: Vec<Id>) -> BoxStream<'a, Result<(u64, Vec<u8>), BackupError>> {
+        let pages = stream::iter(pages).then(move |id| async move { self.page(id).await });
+        let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, BackupError>));
+        let read = move |(at, id): (u64, Id)| async move { Ok((at, self.open(id.name()).await?)) };
+        entries.try_flatten().map_ok(read).try_buffered(AHEAD).boxed()
+    }
+
+    async fn page(&self, id: Id) -> Result<Page, BackupError> {
+        decode(&id.name(), &self.open(id.name()).await?)
+    }
+
+    async fn open(&self, name: String) -> Result<Vec<u8>, BackupError> {
+        let (key, sealed) = (self.key.clone(), self.shelf.get(&name).await?);
+        aside(move || key.open(&name, sealed)).await
+    }
+}

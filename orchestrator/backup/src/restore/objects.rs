@@ -1,0 +1,198 @@
+//! What is changed in the objects of a backup, because their machines are gone. Nothing is added or taken away that a quota counts.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
+use podium_types::kinds::podium::replicated_volume::FIRST_COPY;
+use podium_types::object::{self, at, str_at};
+use podium_types::storage::SELECTED_NODE;
+use podium_types::time::print_time;
+use serde_json::{Value, json};
+
+use crate::error::BackupError;
+use crate::format::{Records, Root, Sort, Volume};
+use crate::wire::File;
+
+const LOST: &str = "the cluster was restored from a backup that does not have its bytes";
+
+/// A backup on its way to other machines.
+#[derive(Debug)]
+pub struct Moving<'a> {
+    /// By their handles, each with the machine that gets it.
+    volumes: BTreeMap<&'a str, (&'a Volume, &'a str)>,
+    taken: String,
+}
+
+impl<'a> Moving<'a> {
+    /// `places`: of [`place`](super::place).
+    #[must_use]
+    pub fn new(root: &'a Root, places: &'a BTreeMap<String, String>) -> Self {
+        let placed =
+            |it: &'a Volume| Some((it.handle.as_str(), (it, places.get(&it.node)?.as_str())));
+        let taken = print_time(jiff::Timestamp::from_second(root.taken).unwrap_or_default());
+        Self { volumes: root.volumes.iter().filter_map(placed).collect(), taken }
+    }
+
+    /// The machine that gets a volume, and the file that it makes of it.
+    #[must_use]
+    pub fn file(&self, volume: &Volume) -> Option<(&'a str, File)> {
+        let (_, machine) = self.volumes.get(volume.handle.as_str())?;
+        let name = match volume.sort {
+            Sort::Local | Sort::Snapshot => volume.handle.clone(),
+            Sort::Replicated => format!("restored-{}", volume.handle),
+        };
+        let (bytes, block, disk) = (volume.bytes, volume.block, volume.disk.clone());
+        Some((machine, File { name, bytes, block, snapshot: volume.sort != Sort::Local, disk }))
+    }
+
+    /// What stands in the new store for a record of the backup: mostly itself.
+    ///
+    /// # Errors
+    /// It is no object, and should be one.
+    pub fn rewrite(&self, key: String, value: Bytes) -> Result<Records, BackupError> {
+        let change: fn(&Self, Value) -> Vec<Value> =
+            match ObjectKey::parse(&key).map(|it| it.resource) {
+                Some(it) if it == resources::PODS => Self::pod,
+                Some(it) if it == resources::PERSISTENT_VOLUME_CLAIMS => |_, it| claim(it),
+                Some(it) if it == resources::PERSISTENT_VOLUMES => Self::persistent_volume,
+                Some(it) if it == resources::ALLOTMENTS => Self::allotment,
+                Some(it) if it == resources::REPLICATED_VOLUMES => Self::replicated,
+                Some(it) if it == resources::BACKUP_PLANS => |_, it| plan(it),
+                Some(_) | None => return Ok(vec![(key, value)]),
+            };
+        let read = serde_json::from_slice(&value).ok().filter(|it: &Value| it["spec"].is_object());
+        let read = read.ok_or_else(|| BackupError::Inconsistent(format!("{key} is no object")))?;
+        let stored = |made: Value| {
+            let key = match made["kind"] == "Allotment" {
+                true => object::key_of(resources::ALLOTMENTS, &made).storage_key(),
+                false => key.clone(),
+            };
+            (key, Bytes::from(podium_types::canonical::encode(&made)))
+        };
+        Ok(change(self, read).into_iter().map(stored).collect())
+    }
+
+    /// One that had not ended waits for a node again, as itself: no webhook has to answer for that, and one without an owner comes back too.
+    /// A daemon's was for its node alone.
+    fn pod(&self, mut pod: Value) -> Vec<Value> {
+        if matches!(str_at(&pod, &["status", "phase"]), Some("Succeeded" | "Failed")) {
+            return vec![pod];
+        }
+        let is_daemon = object::controller_of(&pod).is_some_and(|it| it.kind == "DaemonSet");
+        if is_daemon && object::deletion_timestamp(&pod).is_none() {
+            object::set_metadata(&mut pod, "deletionTimestamp", Some(json!(self.taken)));
+            object::set_metadata(&mut pod, "deletionGracePeriodSeconds", Some(json!(1)));
+        }
+        forget(&mut pod["spec"], &["nodeName", "ephemeralContainers"]);
+        let status = object::child_mut(object::map_of(&mut pod), "status");
+        status.retain(|field, _| field == "qosClass");
+        status.insert("phase".to_owned(), json!("Pending"));
+        vec![pod]
+    }
+
+    fn persistent_volume(&self, mut volume: Value) -> Vec<Value> {
+        let csi = at(&volume, &["spec", "csi"]);
+        let handle = str_at(csi, &["volumeHandle"]).filter(|_| csi["driver"] == LOCAL_DRIVER);
+        if let Some((_, machine)) = handle.and_then(|it| self.volumes.get(it)) {
+            let here =
+                json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]});
+            volume["spec"]["nodeAffinity"] =
+                json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}});
+        }
+        vec![volume]
+    }
+
+    /// One that was not made yet is ordered anew by whoever wants it. One whose bytes are not in the backup is lost, and never made empty.
+    fn allotment(&self, mut allotment: Value) -> Vec<Value> {
+        let phase = str_at(&allotment, &["status", "phase"]);
+        let is_own = object::label(&allotment, crate::wire::LABEL).is_some();
+        if allotment["spec"]["nfs"].is_object() {
+            return vec![allotment];
+        } else if is_own || !matches!(phase, Some("Ready" | "Lost")) {
+            return Vec::new();
+        }
+        match self.volumes.get(object::name(&allotment)) {
+            Some((volume, machine)) => {
+                allotment["spec"]["nodeName"] = json!(machine);
+                allotment["status"] = json!({"phase": "Ready", "bytes": volume.bytes});
+            }
+            None => {
+                allotment["status"]["phase"] = json!("Lost");
+                allotment["status"]["message"] = json!(LOST);
+            }
+        }
+        vec![allotment]
+    }
+
+    /// It begins anew as the clone of a snapshot, which is made for it.
+    fn replicated(&self, mut record: Value) -> Vec<Value> {
+        forget(&mut record["spec"], &["snapshot", "acceptedLoss"]);
+        let found = self.volumes.get(object::name(&record)).map(|(volume, _)| *volume);
+        let Some((machine, file)) = found.and_then(|it| self.file(it)) else {
+            return lost_everywhere(record);
+        };
+        let (uid, claim) = (
+            object::uid(&record).to_owned(),
+            str_at(&record, &["spec", "claim"]).unwrap_or_default(),
+        );
+        let File { name, bytes, block, disk, .. } = file;
+        let mut first = json!({"id": FIRST_COPY, "nodeName": machine});
+        let mut spec = json!({"nodeName": machine, "block": block, "snapshot": true, "claim": claim, "madeFor": uid});
+        if !disk.is_empty() {
+            (first["disk"], spec["disk"]) = (json!(disk), json!(disk));
+        }
+        let source = json!({
+            "apiVersion": "podium.dev/v1", "kind": "Allotment",
+            "metadata": {
+                "name": name, "uid": uid.chars().rev().collect::<String>(), "generation": 1,
+                "creationTimestamp": self.taken, "labels": {crate::wire::LABEL: ""}, "finalizers": ["podium.dev/bytes"],
+            },
+            "spec": spec, "status": {"phase": "Ready", "bytes": bytes},
+        });
+        record["spec"]["copies"] = json!([first]);
+        record["spec"]["lastCopy"] = json!(FIRST_COPY);
+        record["spec"]["source"] = json!(name);
+        record["status"] = json!({});
+        vec![source, record]
+    }
+}
+
+/// No copy is made again under its number, and with an epoch no new one counts as in sync.
+fn lost_everywhere(mut record: Value) -> Vec<Value> {
+    if object::list_at(&record, &["status", "inSync"]).is_empty()
+        && !record["spec"]["madeFor"].is_null()
+    {
+        return Vec::new();
+    }
+    let lost = |copy: &Value| json!({"id": copy["id"], "phase": "Lost", "message": LOST});
+    let copies: Vec<Value> =
+        object::list_at(&record, &["spec", "copies"]).iter().map(lost).collect();
+    let epoch = object::i64_at(&record, &["status", "epoch"]).unwrap_or_default() + 1;
+    let status = &mut record["status"];
+    forget(status, &["writer", "open", "serving"]);
+    (status["copies"], status["epoch"]) = (json!(copies), json!(epoch));
+    vec![record]
+}
+
+/// The node that was chosen for a volume to come is gone.
+fn claim(mut claim: Value) -> Vec<Value> {
+    object::set_annotation(&mut claim, SELECTED_NODE, None);
+    vec![claim]
+}
+
+/// The old cluster may still be there, and two in one folder of a bucket would remove each other's chunks.
+fn plan(mut plan: Value) -> Vec<Value> {
+    plan["spec"]["suspend"] = json!(true);
+    plan["status"] = json!({});
+    vec![plan]
+}
+
+fn forget(object: &mut Value, fields: &[&str]) {
+    object::map_of(object).retain(|field, _| !fields.contains(&field.as_str()));
+}
+
+#[cfg(test)]
+mod tests;

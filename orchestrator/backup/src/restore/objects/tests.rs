@@ -1,0 +1,86 @@
+use podium_types::GroupResource;
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+
+use super::*;
+
+/// The backup has `local` and `mirrored`, both of n1, which go to m7.
+fn moved(resource: GroupResource, name: &str, mut object: Value) -> Vec<Value> {
+    let volume = |handle: &str, sort| Volume {
+        handle: handle.into(),
+        node: "n1".into(),
+        sort,
+        bytes: 64,
+        ..Volume::default()
+    };
+    let volumes = vec![volume("local", Sort::Local), volume("mirrored", Sort::Replicated)];
+    let (root, places) = (Root { volumes, ..Root::default() }, [("n1".into(), "m7".into())].into());
+    object["metadata"]["name"] = json!(name);
+    let key = ObjectKey::new(resource, "", name).storage_key();
+    let records =
+        Moving::new(&root, &places).rewrite(key, object.to_string().into()).expect("an object");
+    let read = |(key, value): &(String, Bytes)| {
+        let object: Value = serde_json::from_slice(value).expect("JSON");
+        assert!(key.ends_with(&format!("/{}", object::name(&object))), "{key}");
+        object
+    };
+    records.iter().map(read).collect()
+}
+
+#[test]
+fn a_pod_that_ran_waits_for_a_node_and_one_that_had_ended_does_not_run_again() {
+    let pod = |phase: &str, owner: &str| {
+        let owners = json!([{"apiVersion": "apps/v1", "kind": owner, "name": "o", "uid": "u", "controller": true}]);
+        let status = json!({"phase": phase, "podIP": "10.244.0.2", "qosClass": "BestEffort"});
+        let pod = json!({"metadata": {"ownerReferences": owners}, "spec": {"nodeName": "n1"}, "status": status});
+        moved(resources::PODS, "a", pod).remove(0)
+    };
+    let waiting = pod("Running", "ReplicaSet");
+    assert_eq!(waiting["spec"], json!({}));
+    assert_eq!(waiting["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
+    assert_eq!(object::deletion_timestamp(&waiting), None);
+    assert!(object::deletion_timestamp(&pod("Running", "DaemonSet")).is_some());
+    assert_eq!(pod("Succeeded", "Job")["status"]["phase"], "Succeeded");
+}
+
+#[test]
+fn a_volume_goes_with_its_bytes_and_is_lost_without_them() {
+    let allotment = |name: &str, status: Value| -> Option<Allotment> {
+        let before = json!({"kind": "Allotment", "spec": {"nodeName": "n1"}, "status": status});
+        serde_json::from_value(moved(resources::ALLOTMENTS, name, before).pop()?).ok()
+    };
+    let ready = json!({"phase": "Ready", "bytes": 32});
+    let there = allotment("local", ready.clone()).expect("kept");
+    assert_eq!((&*there.spec.node_name, there.status.bytes), ("m7", 64));
+    assert_eq!(allotment("other", ready).expect("kept").status.phase, Some(AllotmentPhase::Lost));
+    assert_eq!(allotment("other", json!({"phase": "Refused"})), None);
+    let volume = json!({"spec": {"csi": {"driver": LOCAL_DRIVER, "volumeHandle": "local"}}});
+    let volume = moved(resources::PERSISTENT_VOLUMES, "pv", volume).remove(0);
+    assert!(volume["spec"]["nodeAffinity"].to_string().contains(r#"["m7"]"#), "{volume}");
+}
+
+#[test]
+fn a_replicated_volume_begins_as_a_clone_and_never_empty() {
+    let record = json!({
+        "metadata": {"uid": "abc"},
+        "spec": {"replicas": 2, "lastCopy": 3, "copies": [{"id": 2, "nodeName": "n1"}, {"id": 3, "nodeName": "n2"}]},
+        "status": {"inSync": [2, 3], "writer": 2, "open": true, "bytes": 64},
+    });
+    let made = moved(resources::REPLICATED_VOLUMES, "mirrored", record.clone());
+    let source: Allotment = serde_json::from_value(made[0].clone()).expect("an Allotment");
+    let volume: ReplicatedVolume = serde_json::from_value(made[1].clone()).expect("a record");
+    assert_eq!(source.metadata.name.as_ref(), Some(&volume.spec.source));
+    assert_eq!((&*source.spec.node_name, &*source.spec.made_for), ("m7", "abc"));
+    assert_eq!(volume.spec.copy_on("m7").map(|it| it.id), Some(FIRST_COPY));
+    assert!(volume.is_founder(FIRST_COPY, 64) && volume.spec.copies.len() == 1);
+    let lost = moved(resources::REPLICATED_VOLUMES, "other", record).remove(0);
+    let lost: ReplicatedVolume = serde_json::from_value(lost).expect("a record");
+    assert!(lost.in_sync().next().is_none() && lost.writer().is_none() && !lost.is_founder(2, 64));
+}
+
+#[test]
+fn a_restored_cluster_leaves_the_bucket_alone() {
+    let plan =
+        moved(resources::BACKUP_PLANS, "cluster", json!({"spec": {}, "status": {"writing": true}}));
+    assert_eq!((&plan[0]["spec"]["suspend"], &plan[0]["status"]), (&json!(true), &json!({})));
+}

@@ -1,0 +1,192 @@
+//! What a BackupPlan asks for now, and what its status is when that was done: pure.
+//!
+//! A job is due when the plan has changed, when its schedule has come round since it was tried, and some minutes after it has failed.
+//! Times that were missed are made up for once.
+
+use jiff::{SignedDuration, Timestamp};
+use podium_types::kinds::batch::cron_job::Schedule;
+use podium_types::kinds::podium::backup_plan::{
+    BackupPlan, BackupPlanStatus, BackupRun, CONDITIONS,
+};
+use podium_types::time::print_time;
+use serde_json::json;
+
+/// A bucket that was away is mostly back by then, and one that stays away costs two writes each time.
+const RETRY: SignedDuration = SignedDuration::from_mins(10);
+/// What was tried later than this from now was noted by a wrong clock, and is not waited for.
+const SKEW: SignedDuration = SignedDuration::from_hours(1);
+/// Of a condition's message.
+const LETTERS_MAX: usize = 1000;
+
+/// What is done, in the order of [`CONDITIONS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Job {
+    /// A backup goes to the bucket, and old ones go.
+    Backup,
+    /// The latest there is read and checked.
+    Rehearsal,
+    /// Each worker gets the state.
+    Workers,
+}
+
+/// What a plan asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    /// This, now.
+    Do(Job),
+    /// Nothing until then; or until it changes.
+    Wait(Option<Timestamp>),
+}
+
+/// How a job has ended, with words for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Ending {
+    /// All is as it should be.
+    Done(String),
+    /// It has got to its end, and something is missing. It is not repeated before its time.
+    Partly(String),
+    /// It has not.
+    Failed(String),
+}
+
+impl Job {
+    fn run(self, status: &mut BackupPlanStatus) -> &mut BackupRun {
+        match self {
+            Self::Backup => &mut status.backup,
+            Self::Rehearsal => &mut status.rehearsal,
+            Self::Workers => &mut status.workers,
+        }
+    }
+}
+
+/// See the module.
+#[must_use]
+pub fn next(plan: &BackupPlan, now: Timestamp) -> Next {
+    let jobs = [Job::Backup, Job::Workers, Job::Rehearsal].into_iter();
+    let times: Vec<_> = jobs.filter_map(|job| Some((job, due(plan, job, now)?))).collect();
+    // The one that has waited longest, so that a backup which takes longer than its period keeps no other job from being done.
+    match times.into_iter().min_by_key(|(_, at)| *at) {
+        Some((job, at)) if at <= now => Next::Do(job),
+        first => Next::Wait(first.map(|(_, at)| at)),
+    }
+}
+
+fn due(plan: &BackupPlan, job: Job, now: Timestamp) -> Option<Timestamp> {
+    let BackupPlan { metadata, spec, status } = plan;
+    let (schedule, run, is_wanted) = match job {
+        Job::Backup => (&spec.schedule, status.backup, spec.s3.is_some()),
+        Job::Workers => (&spec.worker_schedule, status.workers, true),
+        Job::Rehearsal => {
+            let has_backup = spec.s3.is_some() && status.backup.succeeded.is_some();
+            (&spec.rehearsal_schedule, status.rehearsal, has_backup)
+        }
+    };
+    if spec.suspend || !is_wanted {
+        return None;
+    }
+    let is_current = |tried: &Timestamp| {
+        Some(run.generation) == metadata.generation && tried.duration_since(now) <= SKEW
+    };
+    let Some(tried) = run.tried.filter(is_current) else { return Some(Timestamp::MIN) };
+    // A rehearsal reads everything: it is repeated when there is something else to read.
+    let may_help = job != Job::Rehearsal || status.backup.succeeded > run.tried;
+    let again = tried.checked_add(RETRY).ok().filter(|_| run.has_failed() && may_help);
+    let planned = Schedule::parse(schedule, spec.time_zone.as_deref()).ok();
+    planned.and_then(|it| it.next(tried)).into_iter().chain(again).min()
+}
+
+/// The status after a job of this plan.
+#[must_use]
+pub fn after(plan: &BackupPlan, job: Job, ending: &Ending, now: Timestamp) -> BackupPlanStatus {
+    let (mut status, generation) = (plan.status.clone(), plan.metadata.generation);
+    let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
+    let (holds, reason, message) = match ending {
+        Ending::Done(words) => ("True", "Done", words),
+        Ending::Partly(words) => ("False", "Incomplete", words),
+        Ending::Failed(words) => ("False", "Failed", words),
+    };
+    let run = job.run(&mut status);
+    // An attempt that fails in the second of a success must not pass for it.
+    let before = run.succeeded.filter(|before| *before == now);
+    (run.tried, run.generation) = (Some(now), generation.unwrap_or_default());
+    if !matches!(ending, Ending::Failed(_)) {
+        run.succeeded = Some(now);
+    } else if before.is_some() {
+        run.tried = now.checked_add(SignedDuration::from_secs(1)).ok();
+    }
+    let kind = CONDITIONS[job as usize];
+    let same = status.conditions.iter().find(|it| it["type"] == kind && it["status"] == holds);
+    let since = same.map_or_else(|| json!(print_time(now)), |it| it["lastTransitionTime"].clone());
+    // Without a bucket, what was said of one would stand for ever.
+    let has_bucket = plan.spec.s3.is_some();
+    status.conditions.retain(|it| it["type"] != kind && has_bucket);
+    status.conditions.push(json!({
+        "type": kind, "status": holds, "reason": reason, "lastTransitionTime": since,
+        "message": message.chars().take(LETTERS_MAX).collect::<String>(), "observedGeneration": generation,
+    }));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(time: &str) -> Timestamp {
+        format!("2027-03-{time}:00Z").parse().expect("a time")
+    }
+
+    /// 1 March 2027 is a Monday.
+    fn plan() -> BackupPlan {
+        let spec = json!({"schedule": "0 3 * * *", "rehearsalSchedule": "0 4 * * 0", "workerSchedule": "@every 6h", "s3": {}});
+        serde_json::from_value(json!({"metadata": {"generation": 1}, "spec": spec}))
+            .expect("a plan")
+    }
+
+    /// Does what is due then; those that are named fail.
+    fn live(plan: &mut BackupPlan, time: &str, failing: &[Job]) -> Vec<Job> {
+        let mut done = Vec::new();
+        while let Next::Do(job) = next(plan, at(time)) {
+            assert!(!done.contains(&job), "{job:?} twice");
+            let end = if failing.contains(&job) { Ending::Failed } else { Ending::Done };
+            plan.status = after(plan, job, &end("words".to_owned()), at(time));
+            done.push(job);
+        }
+        done
+    }
+
+    #[test]
+    fn a_new_plan_does_everything_once_and_then_keeps_its_times() {
+        let (mut plan, all) = (plan(), [Job::Backup, Job::Workers, Job::Rehearsal]);
+        assert_eq!(live(&mut plan, "01T10:00", &[]), all);
+        assert_eq!(next(&plan, at("01T10:01")), Next::Wait(Some(at("01T12:00"))));
+        assert_eq!(live(&mut plan, "02T03:00", &[]), [Job::Workers, Job::Backup]);
+        assert_eq!(live(&mut plan, "20T10:00", &[]).len(), 3, "what was missed, once");
+        assert_eq!(live(&mut plan, "05T10:00", &[]), all, "the clock was wrong");
+        plan.metadata.generation = Some(2);
+        assert_eq!(live(&mut plan, "05T10:01", &[]), all);
+        (plan.metadata.generation, plan.spec.suspend) = (Some(3), true);
+        assert_eq!(next(&plan, at("25T10:00")), Next::Wait(None));
+    }
+
+    #[test]
+    fn a_failed_backup_is_repeated_soon_and_a_failed_rehearsal_after_the_next_backup() {
+        let mut plan = plan();
+        assert_eq!(live(&mut plan, "01T10:00", &[Job::Backup]), [Job::Backup, Job::Workers]);
+        assert_eq!(live(&mut plan, "01T10:09", &[]), []);
+        assert_eq!(live(&mut plan, "01T10:10", &[Job::Rehearsal]), [Job::Backup, Job::Rehearsal]);
+        let last = plan.status.conditions.last().expect("a condition");
+        assert_eq!((&last["type"], &last["status"]), (&json!("Rehearsed"), &json!("False")));
+        assert_eq!(live(&mut plan, "01T11:00", &[]), []);
+        assert_eq!(live(&mut plan, "02T03:00", &[]), [Job::Workers, Job::Backup, Job::Rehearsal]);
+        assert!(plan.status.conditions.iter().all(|it| it["status"] == "True"));
+    }
+
+    #[test]
+    fn without_a_bucket_only_workers_get_anything() {
+        let mut plan = plan();
+        live(&mut plan, "01T10:00", &[Job::Backup]);
+        (plan.metadata.generation, plan.spec.s3) = (Some(2), None);
+        assert_eq!(live(&mut plan, "01T10:01", &[]), [Job::Workers]);
+        assert_eq!(plan.status.conditions.len(), 1);
+    }
+}

@@ -1,0 +1,214 @@
+//! Making a backup. Only what the receiver does not have yet is sealed and sent.
+//!
+//! Records and pages are cut where their contents say, not by their place, so one more record changes one chunk and one page.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use ring::digest::{SHA256, digest};
+
+use crate::error::{BackupError, aside};
+use crate::format::{
+    CHUNK_BYTES, CHUNKS, Id, OBJECT_BYTES_MAX, Page, ROOTS, Records, Root, Stored, Volume, encode,
+};
+use crate::key::Key;
+use crate::read::Reader;
+use crate::shelf::{Shelf, Sink};
+
+/// One key in so many ends a chunk, which then has some tens of KiB: what a worker has to write for an object that has changed.
+const RECORDS_IN_CHUNK: u8 = 32;
+/// A page ends at one chunk in 256, and here at the latest: equal chunks have equal names.
+const PAGE_MAX: usize = 4096;
+/// They say what happened a moment ago, and change all the time.
+const EVENTS: &str = "/registry/core/events/";
+const SECRETS: &str = "/registry/core/secrets/";
+
+/// See the module.
+pub struct Writer<'a> {
+    key: &'a Key,
+    sink: &'a dyn Sink,
+    /// What the receiver has.
+    there: BTreeSet<Id>,
+    sent_bytes: u64,
+}
+
+/// The chunks of one volume, so far.
+#[derive(Debug, Default)]
+pub struct Index {
+    pages: Vec<Id>,
+    open: Page,
+    chunks: u64,
+    /// Where the last chunk ends.
+    end: u64,
+}
+
+impl<'a> Writer<'a> {
+    /// For a receiver that has nothing, or nothing that can be relied on.
+    #[must_use]
+    pub fn new(key: &'a Key, sink: &'a dyn Sink) -> Self {
+        Self { key, sink, there: BTreeSet::new(), sent_bytes: 0 }
+    }
+
+    /// Relies on the chunks that lie there.
+    ///
+    /// # Errors
+    /// The shelf's.
+    pub async fn build_on(&mut self, shelf: &dyn Shelf) -> Result<(), BackupError> {
+        self.there.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| Id::of(name)));
+        Ok(())
+    }
+
+    /// What has gone to the receiver.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
+    }
+
+    /// Writes the records of a store, which come in the order of their keys, and notes them in the root. Events are left out.
+    ///
+    /// # Errors
+    /// The receiver's.
+    pub async fn state(
+        &mut self,
+        root: &mut Root,
+        mut records: impl Iterator<Item = (String, Bytes)>,
+    ) -> Result<(), BackupError> {
+        let (mut index, mut chunk, mut bytes) = (Index::default(), Records::new(), 0);
+        let mut next = records.find(|it| !it.0.starts_with(EVENTS));
+        while let Some((key, value)) = next {
+            next = records.find(|it| !it.0.starts_with(EVENTS));
+            bytes += key.len() + value.len();
+            let ends = next.as_ref().is_none_or(|(next, _)| resource(next) != resource(&key))
+                || digest(&SHA256, key.as_bytes()).as_ref()[0].is_multiple_of(RECORDS_IN_CHUNK)
+                || bytes >= CHUNK_BYTES;
+            // Who writes one Secret and sees sizes could guess at its neighbour, letter by letter.
+            let pack = key.starts_with("/registry/") && !key.starts_with(SECRETS);
+            chunk.push((key, value));
+            if ends {
+                root.records += chunk.len() as u64;
+                let id = self.chunk(encode(&chunk).into(), pack).await?;
+                self.note(&mut index, 0, id).await?;
+                (chunk, bytes) = (Records::new(), 0);
+            }
+        }
+        self.turn_page(&mut index).await?;
+        root.state = index.pages;
+        Ok(())
+    }
+
+    /// Writes a part of a volume, behind those before. Zeroes cost nothing.
+    ///
+    /// # Errors
+    /// The receiver's; [`BackupError::Inconsistent`] for a part that is out of its place.
+    pub async fn part(
+        &mut self,
+        index: &mut Index,
+        at: u64,
+        data: Bytes,
+    ) -> Result<(), BackupError> {
+        let fits = at >= index.end && at.is_multiple_of(CHUNK_BYTES as u64);
+        let end = at.checked_add(CHUNK_BYTES as u64).filter(|_| fits && data.len() <= CHUNK_BYTES);
+        index.end = end.ok_or_else(|| BackupError::Inconsistent(format!("a part at {at}")))?;
+        if data.iter().all(|byte| *byte == 0) {
+            return Ok(());
+        }
+        let id = self.chunk(data, true).await?;
+        self.note(index, at, id).await
+    }
+
+    /// The volume, with the parts that were written.
+    ///
+    /// # Errors
+    /// The receiver's.
+    pub async fn volume(
+        &mut self,
+        mut index: Index,
+        volume: Volume,
+    ) -> Result<Volume, BackupError> {
+        self.turn_page(&mut index).await?;
+        Ok(Volume { chunks: index.chunks, pages: index.pages, ..volume })
+    }
+
+    /// Gives a root the volumes that have failed as the latest backup before it has them. So the last that is known of a volume stays
+    /// for as long as it cannot be read, however few backups are kept.
+    ///
+    /// # Errors
+    /// The shelf's. What is damaged or gone there is no error: it cannot be carried over.
+    pub async fn carry_over(
+        &self,
+        earlier: Reader<'_>,
+        root: &mut Root,
+    ) -> Result<(), BackupError> {
+        let Some(before) = unless_lost(earlier.root(None).await)? else { return Ok(()) };
+        for volume in before.volumes {
+            let mut needed = BTreeSet::new();
+            if root.failed.iter().any(|(handle, _)| *handle == volume.handle)
+                && unless_lost(earlier.mark(&volume.pages, &mut needed).await)?.is_some()
+                && needed.is_subset(&self.there)
+            {
+                root.volumes.push(volume);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the root, by which the backup is there.
+    ///
+    /// # Errors
+    /// The receiver's.
+    pub async fn finish(&mut self, root: &Root) -> Result<(), BackupError> {
+        let (name, contents) =
+            (format!("{ROOTS}{}", root.name()), encode(&Stored::First(root.clone())));
+        if contents.len() + 1024 > OBJECT_BYTES_MAX {
+            return Err(BackupError::Inconsistent("it has too many volumes".to_owned()));
+        }
+        self.send(name, contents.into(), false).await
+    }
+
+    async fn note(&mut self, index: &mut Index, at: u64, id: Id) -> Result<(), BackupError> {
+        index.open.push((at, id));
+        index.chunks += 1;
+        if id.0[0] == 0 || index.open.len() >= PAGE_MAX {
+            self.turn_page(index).await?;
+        }
+        Ok(())
+    }
+
+    async fn turn_page(&mut self, index: &mut Index) -> Result<(), BackupError> {
+        if !index.open.is_empty() {
+            let page = encode(&std::mem::take(&mut index.open));
+            index.pages.push(self.chunk(page.into(), false).await?);
+        }
+        Ok(())
+    }
+
+    async fn chunk(&mut self, contents: Bytes, pack: bool) -> Result<Id, BackupError> {
+        let (key, named) = (self.key.clone(), contents.clone());
+        let id = aside(move || Ok(key.id(&named))).await?;
+        if !self.there.contains(&id) {
+            self.send(id.name(), contents, pack).await?;
+            self.there.insert(id);
+        }
+        Ok(id)
+    }
+
+    async fn send(&mut self, name: String, contents: Bytes, pack: bool) -> Result<(), BackupError> {
+        let (key, sealed_as) = (self.key.clone(), name.clone());
+        let sealed = aside(move || Ok(key.seal(&sealed_as, &contents, pack))).await?;
+        self.sent_bytes += sealed.len() as u64;
+        self.sink.put(&name, sealed).await
+    }
+}
+
+fn unless_lost<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+    match read {
+        Err(BackupError::Empty | BackupError::Missing(_) | BackupError::Damaged(_)) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// `/registry/<group>/<resource>` of an object, and the first name of any other key. No chunk has records of two.
+fn resource(key: &str) -> &str {
+    let slashes = if key.starts_with("/registry/") { 3 } else { 1 };
+    key.match_indices('/').nth(slashes).map_or(key, |(at, _)| &key[..at])
+}

@@ -1,0 +1,126 @@
+//! More is asked than is done.
+
+use podium_types::kinds::coordination::lease::BEHIND;
+
+use super::*;
+use crate::leader_lease;
+
+/// Has something to write and to tell about each node, or about those whose name begins with `alive`, which others live on.
+#[derive(Default)]
+struct Busy {
+    keeps_alive: bool,
+    breadth: usize,
+}
+
+impl Controller for Busy {
+    fn name(&self) -> &'static str {
+        "busy"
+    }
+
+    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+        let key = &*change.key;
+        let is_own =
+            key.resource == resources::NODES && key.name.starts_with("alive") == self.keeps_alive;
+        is_own.then(|| key.clone()).into_iter().collect()
+    }
+
+    fn keeps_alive(&self) -> bool {
+        self.keeps_alive
+    }
+
+    fn breadth(&self, _: &World, _: &ObjectKey) -> usize {
+        self.breadth
+    }
+
+    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+        let (object, mut plan) = (world.object(key).expect("there"), Plan::nothing());
+        let notice = object.notice("busy", Severity::Normal, "Done", String::new());
+        plan.push_told(object.patch(None, json!({})), notice);
+        plan
+    }
+}
+
+fn observed(driver: &mut Driver, millis: u64, event: ObjectEvent) -> Vec<Action> {
+    let through = event.revision;
+    driver.step(now(millis), Input::Observed { events: vec![event], through })
+}
+
+fn lease(revision: u64, note: Option<&str>) -> ObjectEvent {
+    let notes = note.map(|note| json!({BEHIND: note}));
+    let lease = json!({"metadata": {"annotations": notes}});
+    ObjectEvent::put(leader_lease::key(), revision, lease.to_string().as_bytes())
+}
+
+fn reported(actions: &[Action]) -> Vec<&Step> {
+    let reports = actions
+        .iter()
+        .filter_map(|it| if let Action::Report(steps) = it { Some(steps) } else { None });
+    reports.flatten().collect()
+}
+
+/// With a thousand keys, and the runs of the first of them.
+fn swamped() -> (Driver, Vec<RunId>) {
+    let alive = Busy { keeps_alive: true, breadth: 0 };
+    let mut driver = Driver::new(vec![Box::new(Busy::default()), Box::new(alive)], World::new());
+    observed(&mut driver, 0, lease(1, None));
+    let events = (0..1000).map(|number| node(&format!("n{}", 1999 - number), 2)).collect();
+    let started = runs(&driver.step(now(1_000), Input::Observed { events, through: 2 }));
+    (driver, started)
+}
+
+#[test]
+fn in_a_long_queue_what_keeps_alive_goes_first_and_then_the_oldest() {
+    let (mut driver, started) = swamped();
+    observed(&mut driver, 1_000, node("alive", 3));
+    let next = |run: &RunId| {
+        let actions = driver.step(now(1_000), Input::Finished { run: *run, results: done(2) });
+        let Some(Action::Run { key, .. }) = actions.last() else { panic!("{actions:?}") };
+        key.name.clone()
+    };
+    assert_eq!(Vec::from_iter(started[..3].iter().map(next)), ["alive", "n1935", "n1934"]);
+}
+
+#[test]
+fn who_is_behind_says_so_in_place_of_what_goes_well_and_takes_it_back_unasked() {
+    let (mut driver, mut started) = swamped();
+    let mut finish = |driver: &mut Driver, millis| {
+        let run = started.pop()?;
+        let actions = driver.step(now(millis), Input::Finished { run, results: done(2) });
+        started.extend(runs(&actions));
+        Some(actions)
+    };
+    assert_eq!(reported(&finish(&mut driver, 1_500).expect("a run")).len(), 1);
+    assert_eq!(reported(&finish(&mut driver, 3_500).expect("a run")).len(), 0);
+    let actions = finish(&mut driver, 7_000).expect("a run");
+    let [Step::Patch { patch, .. }, Step::Create { object, .. }] = reported(&actions)[..] else {
+        panic!("{actions:?}");
+    };
+    let note = patch["metadata"]["annotations"][BEHIND].as_str().expect("a note");
+    assert!(note.starts_with("by 6 s; 933 objects wait"), "{note}");
+    assert_eq!((&object["type"], &object["reason"]), (&json!("Warning"), &json!("Overloaded")));
+    assert_eq!(driver.backlog(now(7_000)).untold, 2);
+
+    observed(&mut driver, 7_000, lease(3, Some(note)));
+    while finish(&mut driver, 8_000).is_some() {}
+    assert_eq!(driver.next_wake(), Some(Duration::from_secs(12)));
+    let actions = driver.step(now(12_000), Input::Woken);
+    let [Step::Patch { patch, .. }] = reported(&actions)[..] else { panic!("{actions:?}") };
+    assert_eq!(patch["metadata"]["annotations"], json!({BEHIND: null}));
+    observed(&mut driver, 12_000, lease(4, None));
+    assert_eq!(driver.next_wake(), None);
+}
+
+#[test]
+fn a_key_that_goes_through_thousands_is_planned_seldom_however_often_it_is_asked_for() {
+    let broad = Busy { keeps_alive: false, breadth: 10_000 };
+    let mut driver = Driver::new(vec![Box::new(broad)], World::new());
+    let mut plans = 0;
+    for millis in 1..=1_000 {
+        for run in runs(&observed(&mut driver, millis, node("a", millis))) {
+            driver.step(now(millis), Input::Finished { run, results: done(0) });
+            plans += 1;
+        }
+    }
+    assert_eq!(plans, 20);
+    assert_eq!(driver.next_wake(), Some(Duration::from_millis(1_001)), "and once more in the end");
+}

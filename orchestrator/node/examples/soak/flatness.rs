@@ -1,0 +1,119 @@
+//! What is sampled, and whether it is flat: pure.
+//!
+//! The first quarter of a run is for histories, caches and the allocator to fill. A curve is flat if its median in the last quarter is
+//! no higher than nine in ten samples of the second quarter, and a margin: so neither the teeth of snapshots nor a fault decide.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+
+use crate::member;
+use crate::rack::MEMBERS;
+
+/// The store's history takes six minutes to fill, which must be within the first quarter.
+const SHORTEST: Duration = Duration::from_secs(24 * 60);
+
+/// What a member takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    /// What is its own, not its program's file.
+    pub(crate) memory_mebibytes: f64,
+    pub(crate) descriptors: f64,
+    pub(crate) disk_mebibytes: f64,
+}
+
+/// One look at all.
+#[derive(Clone, Debug)]
+pub(crate) struct Sample {
+    pub(crate) members: Vec<Usage>,
+    /// How long each change since the last has taken, the shortest first.
+    pub(crate) waits: Vec<Duration>,
+}
+
+/// Curves of one unit.
+pub(crate) struct Chart {
+    pub(crate) title: &'static str,
+    /// By how much one may rise: a part of what it was, and so much more.
+    margin: (f64, f64),
+    pub(crate) curves: Vec<(String, Vec<f64>)>,
+}
+
+pub(crate) fn charts(samples: &[Sample]) -> [Chart; 4] {
+    let each = |of: fn(&Usage) -> f64| {
+        let curve = |index: usize| samples.iter().map(|it| of(&it.members[index])).collect();
+        (0..MEMBERS).map(|index| (member::name(index), curve(index))).collect()
+    };
+    let wait = |percent: usize| {
+        let of = |it: &Sample| {
+            it.waits.get(it.waits.len() * percent / 100).map_or(0.0, Duration::as_secs_f64)
+        };
+        (format!("p{percent}"), samples.iter().map(|it| of(it) * 1000.0).collect())
+    };
+    [
+        Chart { title: "memory, MiB", margin: (0.05, 1.0), curves: each(|it| it.memory_mebibytes) },
+        Chart { title: "descriptors", margin: (0.0, 2.0), curves: each(|it| it.descriptors) },
+        Chart { title: "disk, MiB", margin: (0.05, 1.0), curves: each(|it| it.disk_mebibytes) },
+        Chart {
+            title: "time of a change, ms",
+            margin: (0.5, 2.0),
+            curves: vec![wait(50), wait(99)],
+        },
+    ]
+}
+
+/// The value that so many in a hundred are below.
+pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted.get(sorted.len() * percent / 100).copied().unwrap_or_default()
+}
+
+/// Prints each curve's figures, and fails for those that rise.
+pub(crate) fn judge(samples: &[Sample], between: Duration) -> anyhow::Result<()> {
+    let (quarter, mut rising) = (samples.len() / 4, Vec::new());
+    for Chart { title, margin: (part, more), curves } in charts(samples) {
+        for (name, values) in curves {
+            let (early, late) = (&values[quarter..2 * quarter], &values[3 * quarter..]);
+            let (before, after) = (percentile(early, 50), percentile(late, 50));
+            println!("{title}, {name}: {before:.1} in the second quarter, {after:.1} in the last");
+            if after > percentile(early, 90) * (1.0 + part) + more {
+                rising.push(format!("{title}, {name}"));
+            }
+        }
+    }
+    if between * (samples.len() as u32) < SHORTEST {
+        println!(
+            "too short to say whether that is flat: it takes {} minutes",
+            SHORTEST.as_secs() / 60
+        );
+        return Ok(());
+    }
+    ensure!(rising.is_empty(), "these are not flat: {rising:?}");
+    println!("all is flat");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn teeth_and_a_warm_up_are_flat_and_a_slow_leak_is_not() {
+        let judged = |memory: fn(f64) -> f64| {
+            let sample = |at: u32| {
+                let disk_mebibytes = f64::from(4 + at % 5 * 2);
+                let usage = Usage {
+                    memory_mebibytes: memory(at.into()),
+                    descriptors: 30.0,
+                    disk_mebibytes,
+                };
+                let wait = Duration::from_millis(if at.is_multiple_of(3) { 3000 } else { 5 });
+                Sample { members: vec![usage; MEMBERS], waits: vec![wait] }
+            };
+            judge(&(0..720).map(sample).collect::<Vec<_>>(), Duration::from_secs(10))
+        };
+        assert!(judged(|at| at.min(40.0)).is_ok());
+        let leak = judged(|at| 40.0 + at / 72.0).expect_err("5 MiB an hour");
+        assert!(leak.to_string().contains("memory, MiB, n1"), "{leak}");
+    }
+}

@@ -1,0 +1,100 @@
+//! Taking a backup: the state at one revision, and then each of its volumes at a moment of its own.
+//!
+//! A volume that cannot be read does not fail the backup, which names it; what cannot be written does.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use podium_backup::format::{Root, Volume};
+use podium_backup::wire::{Answer, Ask, FRAME_BYTES, Piece};
+use podium_backup::{BackupError, Index, Writer};
+use podium_peer::frame;
+use podium_store::View;
+use tokio::time::Instant;
+
+use super::snapshots::{self, Source};
+use super::{Backups, PATIENCE};
+
+/// For each MiB, beyond [`PATIENCE`] for all of them. A machine that is slower does not get to hold up the volumes of the others.
+const PART_PATIENCE: Duration = Duration::from_secs(1);
+
+impl Backups {
+    /// Writes all of a backup but its root.
+    pub(super) async fn take(&self, writer: &mut Writer<'_>, view: View) -> anyhow::Result<Root> {
+        let sources = snapshots::sources(&view);
+        let mut root = self.take_state(writer, view).await?;
+        let _alone = self.snapshots.lock().await;
+        for source in sources {
+            self.drop_snapshots().await?;
+            match self.take_volume(writer, &source).await {
+                Ok(volume) => root.volumes.push(volume),
+                Err(error) if is_of_receiver(&error) => {
+                    self.drop_snapshots().await?;
+                    return Err(error);
+                }
+                Err(error) => {
+                    root.failed
+                        .push((source.volume.handle, format!("{}: {error:#}", source.claim)));
+                }
+            }
+        }
+        self.drop_snapshots().await?;
+        Ok(root)
+    }
+
+    /// The same without volumes.
+    pub(super) async fn take_state(
+        &self,
+        writer: &mut Writer<'_>,
+        view: View,
+    ) -> anyhow::Result<Root> {
+        let mut root = Root {
+            taken: self.pipeline.now().wall.as_second(),
+            revision: view.revision().0,
+            settings: self.settings.clone(),
+            ..Root::default()
+        };
+        let mut last = String::new();
+        let records = std::iter::from_fn(move || {
+            let record = view.range_after("", &last).next()?.clone();
+            last = record.key.to_string();
+            Some((last.clone(), record.value.clone()))
+        });
+        writer.state(&mut root, records).await?;
+        Ok(root)
+    }
+
+    async fn take_volume(
+        &self,
+        writer: &mut Writer<'_>,
+        source: &Source,
+    ) -> anyhow::Result<Volume> {
+        let (node, name) = self.snapshot(source).await?;
+        let taken = self.pipeline.now().wall.as_second();
+        let (mut session, Answer::Size(bytes)) = self.ask(&node, &Ask::Give(name)).await? else {
+            bail!("{node} does not give it");
+        };
+        ensure!(bytes <= source.bytes_max, "{node} says that it has {bytes} bytes");
+        let (mut index, mut patience) = (Index::default(), PATIENCE);
+        loop {
+            let asked = Instant::now();
+            let piece = frame::hear(&mut session, FRAME_BYTES, patience).await;
+            patience = (patience + PART_PATIENCE).saturating_sub(asked.elapsed()).min(PATIENCE);
+            match piece.with_context(|| node.clone())? {
+                Piece::Bytes(at, data) => {
+                    let fits = at < bytes && data.len() as u64 <= bytes - at;
+                    ensure!(fits, "{node} gives bytes behind its end");
+                    writer.part(&mut index, at, data).await?;
+                }
+                Piece::End => break,
+                Piece::Failed(why) => bail!("{node} cannot read it: {why:.300}"),
+            }
+        }
+        Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)
+    }
+}
+
+/// Parts that are out of their places are the machine's fault.
+fn is_of_receiver(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(|it| !matches!(it, &BackupError::Inconsistent(_)))
+}

@@ -1,0 +1,90 @@
+//! The leader gives each worker the state: sealed once, and of that only what the worker lacks, to a few at a time.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
+use podium_backup::Writer;
+use podium_backup::schedule::Ending;
+use podium_backup::wire::{Answer, Ask, Copy, Digest};
+use podium_peer::frame;
+use podium_store::{StoreHandle as _, View};
+use podium_types::kind::resources;
+use podium_types::{Machine, ObjectKey};
+use tokio::sync::mpsc;
+
+use super::{Backups, PATIENCE, hear, key};
+
+/// Ten thousand workers take some minutes so, and the leader has no more to do at a time than in a cluster of twenty.
+const AT_ONCE: usize = 16;
+/// For one worker: a slow one holds up only its own place.
+const LIMIT: Duration = Duration::from_secs(600);
+
+impl Backups {
+    pub(super) async fn supply_workers(&self) -> anyhow::Result<Ending> {
+        let view = self.store.read().await?;
+        let (key, workers) = (key(&view)?, workers(&view));
+        if workers.is_empty() {
+            return Ok(Ending::Done("the cluster has no workers".to_owned()));
+        }
+        let (sink, mut sealed) = mpsc::channel::<Vec<u8>>(1);
+        let write = async {
+            // Its end is that of the entries.
+            let sink = sink;
+            let mut writer = Writer::new(&key, &sink);
+            let root = self.take_state(&mut writer, view).await?;
+            writer.finish(&root).await?;
+            anyhow::Ok(root.name())
+        };
+        let collect = async {
+            let (mut entries, mut digests) = (Vec::new(), Vec::new());
+            while let Some(entry) = sealed.recv().await {
+                digests.push(Digest::of(&entry));
+                entries.push(Bytes::from(entry));
+            }
+            (entries, digests)
+        };
+        let (name, (entries, digests)) = tokio::join!(write, collect);
+        let (name, count) = (name?, workers.len());
+        let ask = Ask::Keep(Copy { ticket: Digest::of(&key.ticket()), entries: digests });
+        let (ask, entries) = (&ask, &entries[..]);
+        let supply = |worker: String| async move {
+            let supplied = tokio::time::timeout(LIMIT, self.supply(&worker, ask, entries)).await;
+            let error = supplied.context("it is too slow").and_then(|it| it).err()?;
+            Some(format!("{worker}: {error:#}"))
+        };
+        let ended = stream::iter(workers).map(supply).buffer_unordered(AT_ONCE);
+        let failed: Vec<String> = ended.filter_map(std::future::ready).collect().await;
+        let words = format!("{} of {count} workers have {name}", count - failed.len());
+        Ok(match failed.first() {
+            None => Ending::Done(words),
+            Some(first) => Ending::Partly(format!("{words}; {first}")),
+        })
+    }
+
+    async fn supply(&self, worker: &str, ask: &Ask, entries: &[Bytes]) -> anyhow::Result<()> {
+        let (mut session, Answer::Wanted(wanted)) = self.ask(worker, ask).await? else {
+            bail!("it does not say what it lacks");
+        };
+        ensure!(wanted.len() <= entries.len(), "it wants more than there is");
+        for place in wanted {
+            let entry = entries.get(place as usize).context("it wants what there is not")?;
+            frame::say(&mut session, entry, PATIENCE).await?;
+        }
+        ensure!(hear(&mut session, PATIENCE).await? == Answer::Done, "it does not keep it");
+        Ok(())
+    }
+}
+
+/// The machines that are in the cluster, and do not vote.
+fn workers(view: &View) -> Vec<String> {
+    let is_node = |name: &String| {
+        view.get(&ObjectKey::new(resources::NODES, "", name.clone()).storage_key()).is_some()
+    };
+    let prefix = ObjectKey::prefix(&resources::MACHINES, None);
+    let machines =
+        view.range(&prefix).filter_map(|it| serde_json::from_slice::<Machine>(&it.value).ok());
+    let workers = machines.filter(|it| !it.votes());
+    workers.filter_map(|it| it.metadata.name).filter(is_node).collect()
+}

@@ -1,0 +1,50 @@
+//! Backups: every machine holds volumes and perhaps a spare of the state, and voters take and restore them.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_api::auth::certificate::AdminKey;
+use podium_api::http::Server;
+use podium_api::machines::MachineStreams;
+use podium_backup::wire::COPY_PORT;
+
+use super::{Parts, STATE, VoterParts};
+use crate::backup::{Backups, Desk, Holder, Spare};
+use crate::machines::local::Hold;
+
+impl Parts {
+    /// This machine's part. A spare that it has is offered from now on, whether a voter is heard or not.
+    pub(super) fn start_holder(&self) -> Box<Hold> {
+        let spare = Spare::open(Path::new(STATE).join("spare"), COPY_PORT);
+        let holder = Arc::new(Holder { disks: Arc::clone(&self.disks), spare });
+        Box::new(move || holder.connect())
+    }
+
+    /// A voter's part.
+    pub(super) fn start_backups(
+        &self,
+        voter: &VoterParts,
+        server: &Server,
+        machine: Arc<dyn MachineStreams>,
+    ) {
+        let cluster = &self.config.cluster;
+        let settings = [
+            ("cluster.podCIDR", cluster.pod_cidr.network().to_string()),
+            ("cluster.serviceCIDR", cluster.service_cidr.network().to_string()),
+            ("cluster.issuer", voter.pipeline.config().issuer.clone()),
+        ];
+        let backups = Arc::new(Backups {
+            name: self.name.clone(),
+            store: Arc::clone(&voter.store),
+            pipeline: voter.pipeline.clone(),
+            machines: self.machines(machine),
+            settings: settings.map(|(field, value)| (field.to_owned(), value)).into(),
+            admin: AdminKey(cluster.admin_key.clone()),
+            authorities: self.config.machine.certificates.clone(),
+            snapshots: tokio::sync::Mutex::default(),
+            beginning: tokio::sync::Mutex::default(),
+        });
+        server.back_up_by(Arc::new(Desk(Arc::clone(&backups))));
+        tokio::spawn(backups.run());
+    }
+}

@@ -1,0 +1,84 @@
+//! Who is away: other nodes, by the cluster's word, and this one, by what it hears.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use podium_announce::standing::silence_of_most;
+use podium_api::client::SharedClient;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::object::list_at;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::directory::Directory;
+use crate::heartbeat::Board;
+
+/// A worker's part of the state does not say whether others are Ready, so the API is asked: only about nodes that a volume waits for,
+/// and this often.
+const ASK: Duration = Duration::from_secs(5);
+/// An older answer says nothing.
+const BELIEVE: Duration = Duration::from_secs(20);
+
+/// See the module.
+pub(crate) struct Absence {
+    client: SharedClient,
+    directory: watch::Receiver<Directory>,
+    /// Of the node's heart, once that beats.
+    board: Arc<OnceLock<(Arc<Board>, Instant)>>,
+    others: Mutex<BTreeMap<String, Other>>,
+}
+
+struct Other {
+    asked_at: Instant,
+    /// When it was last said to be away, unless it was said to be there since.
+    away_at: Option<Instant>,
+}
+
+impl Absence {
+    pub(crate) fn new(
+        client: SharedClient,
+        directory: watch::Receiver<Directory>,
+        board: Arc<OnceLock<(Arc<Board>, Instant)>>,
+    ) -> Self {
+        Self { client, directory, board, others: Mutex::default() }
+    }
+
+    /// Whether most voters have been silent for so long that they take this node for dead, if they live.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let Some((board, began)) = self.board.get() else { return false };
+        let directory = self.directory.borrow();
+        let voters = directory.iter().filter(|(_, entry)| entry.voter);
+        let silence = silence_of_most(voters.map(|(name, _)| board.silence_of(name)).collect());
+        silence.min(began.elapsed()) >= board.timings().silence
+    }
+
+    /// By the last answer, without waiting for the next.
+    pub(super) fn is_away(self: &Arc<Self>, node: &str) -> bool {
+        let mut others = self.others();
+        others.retain(|_, other| other.asked_at.elapsed() < BELIEVE);
+        let away_at = others.get(node).and_then(|other| other.away_at);
+        if others.get(node).is_none_or(|other| other.asked_at.elapsed() >= ASK) {
+            others.insert(node.to_owned(), Other { asked_at: Instant::now(), away_at });
+            tokio::spawn(Arc::clone(self).ask(node.to_owned()));
+        }
+        away_at.is_some_and(|at| at.elapsed() < BELIEVE)
+    }
+
+    async fn ask(self: Arc<Self>, node: String) {
+        let key = ObjectKey::new(resources::NODES, "", node.as_str());
+        let Ok(Ok(found)) = tokio::time::timeout(ASK, self.client.get(&key)).await else { return };
+        let found = found.unwrap_or_default();
+        let mut conditions = list_at(&found, &["status", "conditions"]).iter();
+        let is_ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
+        if let Some(other) = self.others().get_mut(&node) {
+            other.away_at = (!is_ready).then(Instant::now);
+        }
+    }
+
+    fn others(&self) -> MutexGuard<'_, BTreeMap<String, Other>> {
+        // No holder of the lock can leave it half changed.
+        self.others.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,62 @@
+//! Which token, or which key, gets a machine how far.
+
+use super::*;
+use crate::discover::hear_foreign;
+use crate::operator;
+
+#[tokio::test]
+async fn a_join_token_is_proven_in_the_place_of_the_configs() {
+    let (voter, new) = (node("n1").await, node("invited-secret").await);
+    new.peers.try_address(voter.address());
+    new.hears(&voter.key).await;
+    let me = new.peers.shared.hello().hello.machine;
+    new.peers.join(voter.key.fingerprint(), me).await.expect("a place");
+    let ticket = Ticket::Token(JoinToken::new(b"secret").public().to_vec());
+    assert_eq!(*voter.echo.tickets.lock().expect("it"), [ticket]);
+}
+
+#[tokio::test]
+async fn a_workers_config_is_not_among_the_first_whatever_it_expects() {
+    let voter = node("n1.right").await;
+    for (name, is_founder) in [("n2.right", true), ("n3", false), ("n4.wrong", false)] {
+        let other = node(name).await;
+        other.peers.try_address(voter.address());
+        voter.hears(&other.key).await;
+        other.hears(&voter.key).await;
+        let expect = voter.peers.heard().borrow()[&other.key.fingerprint()].hello.expect;
+        assert_eq!(expect > 0, is_founder, "{name}");
+        let set = MemberSet { cluster: ClusterId(1), machines: BTreeMap::new() };
+        let proposed = other.peers.propose(voter.key.fingerprint(), set).await;
+        assert_eq!(proposed.is_ok(), is_founder, "{name}");
+    }
+    for (token, is_heard) in [(None, false), (Some(b"right".as_slice()), true)] {
+        let told = operator::form(&TOKEN, token, &[voter.address()], pace()).await;
+        assert_eq!(told.is_ok(), is_heard, "{told:?}");
+    }
+}
+
+#[tokio::test]
+async fn members_meet_by_their_keys_when_the_token_and_all_addresses_have_changed() {
+    let (one, two) = (node("n1").await, started("n2", [8; 16], key(), Echo::default()).await);
+    one.echo.nodes.lock().expect("it").push(two.key.public().to_vec());
+    two.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
+    hear_foreign(&two.peers.shared, one.key.fingerprint(), one.address());
+    one.hears(&two.key).await;
+    two.hears(&one.key).await;
+
+    let thief = started("thief", [8; 16], key(), Echo::default()).await;
+    thief.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
+    thief.peers.try_address(one.address());
+    let is_refused = || one.peers.complaint().is_some_and(|it| it.ends_with("another token"));
+    until("the thief is refused", is_refused).await;
+    assert!(thief.peers.heard().borrow().is_empty());
+}
+
+#[tokio::test]
+async fn a_machine_is_at_an_address_where_its_key_answers() {
+    // Others are expected at one's own port, so a machine asks for itself.
+    let one = node("n1").await;
+    assert!(one.peers.is_at(one.key.public(), IpAddr::from([127, 0, 0, 1])).await);
+    assert!(!one.peers.is_at(key().public(), IpAddr::from([127, 0, 0, 1])).await);
+    assert!(!one.peers.is_at(one.key.public(), IpAddr::from([127, 0, 0, 2])).await);
+}

@@ -1,0 +1,108 @@
+//! A node on which the volume is open: whether it may go on, and what it does with the volume as a whole.
+
+use std::time::Duration;
+
+use podium_types::kinds::podium::replicated_volume::{CopyId, CopySnapshot, SnapshotPhase};
+
+use super::Round;
+use crate::bugs::{self, Bug};
+use crate::interface::{LegState, Open, Wish, Work};
+
+/// After a freeze that has led to nothing, pods write for this many times as long.
+const THAWED: u32 = 10;
+
+/// Whether the file system is frozen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Frost {
+    /// An earlier keeper may have left it so.
+    #[default]
+    Unknown,
+    None,
+    Since(Duration),
+}
+
+impl Round<'_> {
+    pub(super) fn write(&mut self, open: &Open) {
+        let status = &self.volume.status;
+        let is_writer = status.writer == Some(self.me.id) || bugs::active(Bug::IgnoreSuccessor);
+        if !(is_writer && status.open) {
+            self.keeper.retreat("another node has taken it");
+        } else if self.is_given_up() {
+            self.keeper.retreat("its loss was accepted");
+        } else if self.volume.spec.erase {
+            self.keeper.retreat("it is being erased");
+        }
+        // What the kernel shows meanwhile says nothing.
+        let is_changing = matches!(self.keeper.work(), Some(Work::Open { .. } | Work::Close));
+        if self.keeper.session.retreat.is_some() || is_changing {
+            return;
+        }
+        self.next.serving = self.is_wanted();
+        // A commit that is pending could let others take the volume for their chores.
+        if self.keeper.wishes(Wish::Mount) && status.serving && self.keeper.store.pending.is_none()
+        {
+            self.todo.works.push(Work::Mount);
+        }
+        self.tend_legs(open);
+        self.take_snapshot(open);
+        if open.legs.values().all(|leg| leg.state == LegState::InSync) {
+            self.reshape(open);
+        }
+    }
+
+    /// What the kernel does only while all legs are well.
+    fn reshape(&mut self, open: &Open) {
+        let (spec, status) = (&self.volume.spec, &self.volume.status);
+        if open.width != self.width(open) {
+            self.todo.works.push(Work::SetWidth(self.width(open)));
+        }
+        let grown_to = self.keeper.session.grown_to;
+        let have_room = open.legs.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
+        if grown_to > status.bytes {
+            self.next.bytes = grown_to;
+        } else if status.bytes < spec.bytes && have_room {
+            self.todo.works.push(Work::Grow(spec.bytes));
+        }
+        if !self.is_wanted() && !self.has_chores() {
+            self.todo.works.push(Work::Close);
+        }
+    }
+
+    /// Another's copy is detached while the file system is frozen; the own one is copied out while it is.
+    fn take_snapshot(&mut self, open: &Open) {
+        let (now, freeze) = (self.now.monotonic, self.keeper.timings.freeze);
+        let order = self.volume.spec.snapshot.as_ref();
+        let is_well = |id: CopyId| {
+            self.volume.is_in_sync(id)
+                && open.legs.get(&id).is_some_and(|leg| leg.state == LegState::InSync)
+        };
+        let due = order.filter(|it| self.snapshot_due(it.copy).is_some() && is_well(it.copy));
+        let (own, other) =
+            (due.filter(|it| it.copy == self.me.id), due.filter(|it| it.copy != self.me.id));
+        let other = other.filter(|it| self.has_other(it.copy, open, &[LegState::InSync]));
+        let is_leaving =
+            order.is_some_and(|it| self.is_detached(it.copy) && open.legs.contains_key(&it.copy));
+        match (self.keeper.session.frost, other) {
+            (Frost::Since(since), _) if now >= since + freeze => {
+                self.keeper.session.freeze_at = now + freeze * THAWED;
+                self.todo.works.insert(0, Work::Thaw);
+            }
+            (Frost::Since(_), Some(order)) => {
+                self.call_stale(order.copy);
+                let (name, phase) = (order.name.clone(), SnapshotPhase::Detached);
+                self.next.copy_mut(order.copy).snapshot =
+                    Some(CopySnapshot { name, phase, message: String::new() });
+            }
+            (Frost::Since(_), None) if is_leaving => {}
+            (Frost::Since(_) | Frost::Unknown, _) => self.todo.works.insert(0, Work::Thaw),
+            (Frost::None, Some(_)) if now >= self.keeper.session.freeze_at => {
+                self.todo.works.push(Work::Freeze);
+            }
+            (Frost::None, _) => {}
+        }
+        if let Some(order) = own.filter(|_| open.mounted) {
+            let block = self.volume.spec.block;
+            self.todo.works.push(Work::CopyOut { name: order.name.clone(), block });
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! A cluster of processes, as who measures it sees it: what can be asked of it, and waited for.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use podium_scale::usage::{self, Processor};
+use podium_types::Step;
+use podium_uplink::worker::wire::Ask;
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+
+use crate::member::{self, Look, Whereabouts};
+use crate::nodes::{self, Tally};
+use crate::process::Process;
+
+/// Between two looks. Each costs the processes a tenth of a millisecond, on threads that are not counted.
+const POLL: Duration = Duration::from_millis(10);
+/// The controllers are at rest when for so long nobody wrote: a few of the moments between a write and what follows from it, on a
+/// machine that is busy with others.
+const QUIET: Duration = Duration::from_millis(300);
+
+/// What a cluster is made of.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Size {
+    pub(crate) members: usize,
+    pub(crate) nodes: usize,
+    /// How many times slower than those that ship all timings are.
+    pub(crate) factor: u32,
+}
+
+/// See the module. Dropping it ends the processes, and removes their files.
+pub(crate) struct Cluster {
+    pub(crate) size: Size,
+    /// The nodes before this number live.
+    pub(crate) living: usize,
+    /// Of all nodes.
+    pub(crate) keys: Vec<Vec<u8>>,
+    patience: Duration,
+    hollow: Vec<Process>,
+    members: Vec<Process>,
+    _files: TempDir,
+}
+
+/// How all of it is at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct Sight {
+    pub(crate) members: Vec<Look>,
+    pub(crate) nodes: Tally,
+}
+
+/// What has been spent so far.
+pub(crate) struct Spent {
+    /// By each member.
+    pub(crate) members: Vec<Processor>,
+    /// By the hollow nodes, in milliseconds.
+    pub(crate) hollow: f64,
+}
+
+impl Sight {
+    pub(crate) fn revision(&self) -> u64 {
+        self.most(|look| look.revision)
+    }
+
+    /// What the member says that is furthest.
+    pub(crate) fn most<T: Ord + Default>(&self, of: impl Fn(&Look) -> T) -> T {
+        self.members.iter().map(of).max().unwrap_or_default()
+    }
+
+    pub(crate) fn beginnings(&self) -> usize {
+        self.members.iter().map(|look| look.leadership.beginnings).sum()
+    }
+}
+
+impl Cluster {
+    /// The members have their store, in a new folder within `folder`; the nodes have their keys, and nothing else yet.
+    pub(crate) fn start(size: Size, folder: &Path, patience: Duration) -> anyhow::Result<Self> {
+        let files = tempfile::Builder::new().prefix("podium-scale-").tempdir_in(folder);
+        let files = files.with_context(|| format!("make a folder in {}", folder.display()))?;
+        let (mut members, mut voters) = (Vec::new(), Vec::<Whereabouts>::new());
+        for index in 0..size.members {
+            let process = Process::start(member::ROLE, patience)?;
+            let folder = files.path().to_owned();
+            voters.push(process.ask(&member::Begin { index, factor: size.factor, folder })?);
+            members.push(process);
+        }
+        for process in &members {
+            process.ask::<()>(&member::Order::Meet(voters.clone()))?;
+        }
+        members[0].ask::<()>(&member::Order::Found(voters.clone()))?;
+        let (mut hollow, mut keys) = (Vec::new(), Vec::new());
+        let each = nodes::CONNECTIONS_MAX / size.members.max(3);
+        for first in (0..size.nodes).step_by(each) {
+            let process = Process::start(nodes::ROLE, patience)?;
+            keys.extend(process.ask::<Vec<Vec<u8>>>(&nodes::Begin {
+                nodes: first..size.nodes.min(first + each),
+                machines: size.nodes + size.members,
+                factor: size.factor,
+                voters: voters.clone(),
+            })?);
+            hollow.push(process);
+        }
+        Ok(Self { size, living: size.nodes, keys, patience, hollow, members, _files: files })
+    }
+
+    /// Of the first member, which users call.
+    pub(crate) fn ask<A: DeserializeOwned>(&self, order: &member::Order) -> anyhow::Result<A> {
+        self.members[0].ask(order)
+    }
+
+    pub(crate) fn lead(&self) -> anyhow::Result<()> {
+        self.members.iter().try_for_each(|process| process.ask(&member::Order::Lead))
+    }
+
+    pub(crate) fn live(&self) -> anyhow::Result<()> {
+        self.hollow.iter().try_for_each(|process| process.ask(&nodes::Order::Live))
+    }
+
+    /// As the administrator, so many at once.
+    pub(crate) fn call(&self, steps: Vec<Step>, at_once: usize) -> anyhow::Result<()> {
+        let calls: Option<Vec<Ask>> = steps.into_iter().map(Ask::call).collect();
+        self.ask(&member::Order::Call(calls.context("a step that cannot be sent")?, at_once))
+    }
+
+    /// The nodes that no longer live fall silent. Gives how many pods ran on them, by their Deployments.
+    pub(crate) fn silence(&self) -> anyhow::Result<Vec<(String, usize)>> {
+        let mut pods = Vec::new();
+        for process in &self.hollow {
+            pods.extend(process.ask::<HashMap<String, usize>>(&nodes::Order::Die(self.living))?);
+        }
+        Ok(pods)
+    }
+
+    /// With the pods of these Deployments counted by themselves.
+    pub(crate) fn look(&self, deployments: &[String]) -> anyhow::Result<Sight> {
+        let looks = self.members.iter().map(|it| it.ask(&member::Order::Look(self.living)));
+        let mut all = Tally { running_of: vec![0; deployments.len()], ..Tally::default() };
+        for process in &self.hollow {
+            let tally: Tally = process.ask(&nodes::Order::Look(deployments.to_vec()))?;
+            all.bound += tally.bound;
+            all.running += tally.running;
+            all.running_of.iter_mut().zip(tally.running_of).for_each(|(all, some)| *all += some);
+            all.wholes += tally.wholes;
+            all.greetings += tally.greetings;
+            all.bytes += tally.bytes;
+            all.revision = all.revision.into_iter().chain(tally.revision).min();
+        }
+        Ok(Sight { members: looks.collect::<anyhow::Result<_>>()?, nodes: all })
+    }
+
+    /// Looks until something holds.
+    pub(crate) fn until(
+        &self,
+        what: &str,
+        mut holds: impl FnMut(&Sight) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        loop {
+            let sight = self.look(&[])?;
+            if holds(&sight)? {
+                return Ok(());
+            }
+            if begun.elapsed() > self.patience {
+                bail!("waited {:?} until {what}: {sight:?}", self.patience);
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+
+    /// Waits until the controllers are at rest.
+    pub(crate) fn settle(&self) -> anyhow::Result<()> {
+        let mut last = (0, Instant::now());
+        self.until("the controllers are at rest", |sight| {
+            if sight.revision() != last.0 {
+                last = (sight.revision(), Instant::now());
+            }
+            Ok(last.1.elapsed() >= QUIET && sight.most(|look| look.leadership.is_at_rest))
+        })
+    }
+
+    pub(crate) fn spent(&self) -> anyhow::Result<Spent> {
+        let of = |processes: &[Process]| -> anyhow::Result<Vec<Processor>> {
+            processes.iter().map(|process| Processor::spent(process.id())).collect()
+        };
+        let hollow = of(&self.hollow)?.into_iter().map(Processor::total).sum();
+        Ok(Spent { members: of(&self.members)?, hollow })
+    }
+
+    /// Of the member that has the most: now, and at most so far.
+    pub(crate) fn resident_mib(&self) -> anyhow::Result<[u64; 2]> {
+        let each = self.members.iter().map(|process| usage::resident_mib(process.id()));
+        Ok(each.collect::<anyhow::Result<Vec<_>>>()?.into_iter().max().unwrap_or_default())
+    }
+}

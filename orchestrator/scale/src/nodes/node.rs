@@ -1,0 +1,232 @@
+//! One hollow node on the wire.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use podium_api::seams::{Clock as _, SystemClock};
+use podium_api::share::{PATIENCE, RETRY};
+use podium_peer::{Caller, NodeKey, Protocol, frame};
+use podium_scale::hollow::{self, Pod, Stage};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_uplink::heartbeat::{Noted, Said};
+use podium_uplink::trunk::Purpose;
+use podium_uplink::voters::Voters;
+use podium_uplink::way::{Connect, Connected, Trunks, Way as _, connected};
+use podium_uplink::withdrawal::Standing;
+use podium_uplink::worker::wire::{Ask, Change, FRAME_BYTES, News};
+use podium_uplink::worker::{AnyVoter, Dial as _, Remote};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+
+use super::Site;
+
+static PODS: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::PODS, None));
+/// Machines do not beat together. Nodes' numbers times this, the golden ratio, are evenly spread whichever of them are taken.
+const PHASE: f64 = 0.618_033_988_75;
+
+pub(super) struct Node {
+    pub(super) index: usize,
+    site: Arc<Site>,
+    trunks: Arc<Trunks>,
+    voter: Arc<AnyVoter>,
+    api: Remote,
+    /// Of the last changes that it was told.
+    revision: watch::Sender<u64>,
+    pods: Mutex<HashMap<Arc<str>, Stage>>,
+}
+
+/// Its network.
+struct Line {
+    caller: Caller,
+    site: Arc<Site>,
+}
+
+impl Connect for Line {
+    fn connect<'a>(&'a self, key: &'a [u8], protocol: Protocol) -> BoxFuture<'a, Connected> {
+        Box::pin(async move {
+            let voter = self.site.voters.iter().find(|voter| voter.key == key).ok_or("no voter")?;
+            let _turn = self.site.dialling.acquire().await;
+            let session = self.caller.open(voter.nodes, key, protocol).await;
+            session.map(connected).map_err(|error| error.to_string())
+        })
+    }
+}
+
+impl Node {
+    pub(super) fn new(index: usize, key: &NodeKey, site: &Arc<Site>) -> anyhow::Result<Arc<Self>> {
+        let caller = Caller::new(key, hollow::address(index).into(), site.pace)?;
+        let line = Arc::new(Line { caller, site: Arc::clone(site) });
+        let trunks = Arc::new(Trunks::new(line, site.timings.quiet));
+        let voters = Voters::new(site.voters.iter().map(|voter| voter.key.clone()));
+        let voter = Arc::new(AnyVoter { way: trunks.clone(), voters, turn: index.into() });
+        let (api, site) = (Remote::new(voter.clone()), Arc::clone(site));
+        let (revision, pods) = (watch::Sender::new(0), Mutex::default());
+        Ok(Arc::new(Self { index, site, trunks, voter, api, revision, pods }))
+    }
+
+    /// Follows and beats from now on.
+    pub(super) fn live(self: &Arc<Self>) -> Vec<AbortHandle> {
+        let beat = |voter| tokio::spawn(Arc::clone(self).beat(voter)).abort_handle();
+        let follow = tokio::spawn(Arc::clone(self).follow()).abort_handle();
+        (0..self.site.voters.len()).map(beat).chain([follow]).collect()
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        *self.revision.borrow()
+    }
+
+    /// Of each pod that runs here.
+    pub(super) fn deployments(&self) -> Vec<String> {
+        let pods = self.pods();
+        let running = pods.iter().filter(|(_, stage)| **stage == Stage::Running);
+        running.map(|(key, _)| deployment(key).to_owned()).collect()
+    }
+
+    fn pods(&self) -> MutexGuard<'_, HashMap<Arc<str>, Stage>> {
+        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn beat(self: Arc<Self>, voter: usize) {
+        let mut was_heard = false;
+        loop {
+            let Err(error) = self.beat_on(voter, &mut was_heard).await;
+            tracing::debug!(node = self.index, voter, "a voter does not hear: {error:#}");
+            sleep(self.site.timings.beat).await;
+        }
+    }
+
+    /// The first beat goes at once, as a worker's does.
+    async fn beat_on(
+        &self,
+        voter: usize,
+        was_heard: &mut bool,
+    ) -> anyhow::Result<std::convert::Infallible> {
+        let Site { voters, timings, beats_apart, .. } = &*self.site;
+        let opened = self.trunks.open(&voters[voter].key, Purpose::Beats).await;
+        let mut session = opened.map_err(anyhow::Error::msg)?;
+        let hears = (0..voters.len()).map(|voter| (crate::member::name(voter), 1)).collect();
+        let (beat, pause) = (Said::V1 { ready: true, hears }, timings.beat * *beats_apart);
+        let phase = pause.mul_f64((self.index as f64 * PHASE).fract());
+        let mut ticks = interval_at(Instant::now() + phase, pause);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let (mut revision, mut told, mut is_due) = (self.revision.subscribe(), 0, true);
+        loop {
+            let programmed = *revision.borrow_and_update();
+            if std::mem::replace(&mut told, programmed) != programmed {
+                let standing = Said::Services(Standing { programmed, waiting: 0 });
+                frame::say(&mut session, &standing, timings.silence).await?;
+            }
+            if is_due {
+                frame::say(&mut session, &beat, timings.silence).await?;
+                frame::hear::<Noted>(&mut session, FRAME_BYTES, timings.silence).await?;
+                if !std::mem::replace(was_heard, true) {
+                    self.site.seen().tally.greetings += 1;
+                }
+            }
+            is_due = tokio::select! {
+                _ = ticks.tick() => true,
+                _ = revision.changed(), if *beats_apart == 1 => false,
+            };
+        }
+    }
+
+    async fn follow(self: Arc<Self>) {
+        loop {
+            let Err(error) = self.follow_one().await;
+            tracing::info!(node = self.index, "a node does not follow: {error:#}");
+            sleep(RETRY).await;
+        }
+    }
+
+    async fn follow_one(self: &Arc<Self>) -> anyhow::Result<std::convert::Infallible> {
+        let mut session = self.voter.dial().await.map_err(anyhow::Error::msg)?;
+        frame::say(&mut session, &Ask::Follow, PATIENCE).await?;
+        let (mut patience, mut has_news) = (PATIENCE, false);
+        loop {
+            let news: News = frame::hear(&mut session, FRAME_BYTES, patience).await?;
+            let reached = match news {
+                News::Packed(packed) => {
+                    self.site.seen().tally.bytes += packed.len() as u64;
+                    has_news = true;
+                    None
+                }
+                News::More(changes) => {
+                    has_news |= self.take(changes);
+                    None
+                }
+                News::Changes { revision, changes } => {
+                    (self.take(changes) | std::mem::take(&mut has_news)).then_some(revision)
+                }
+                News::Whole { revision } => {
+                    self.site.seen().tally.wholes += 1;
+                    has_news = false;
+                    Some(revision)
+                }
+                News::Pause { seconds } => {
+                    patience = PATIENCE + Duration::from_secs(seconds.into());
+                    None
+                }
+                News::Members(_) => None,
+                News::Part(_) => anyhow::bail!("the voter is of the version before"),
+            };
+            if let Some(revision) = reached {
+                self.revision.send_replace(revision);
+            }
+        }
+    }
+
+    /// Says whether there were any.
+    fn take(self: &Arc<Self>, changes: Vec<Change>) -> bool {
+        let (any, mut bytes) = (!changes.is_empty(), 0);
+        for change in changes {
+            match change {
+                Change::Put(put) => {
+                    bytes += put.key.len() + put.value.len();
+                    let pod = put.key.starts_with(&*PODS).then(|| Pod::read(&put.value));
+                    if let Some(pod) = pod.flatten() {
+                        self.see(put.key, pod);
+                    }
+                }
+                Change::Delete(key) => drop(self.pods().remove(&key)),
+            }
+        }
+        self.site.seen().tally.bytes += bytes as u64;
+        any
+    }
+
+    fn see(self: &Arc<Self>, key: Arc<str>, pod: Pod) {
+        let before = self.pods().insert(Arc::clone(&key), pod.stage).unwrap_or(Stage::Created);
+        if pod.stage <= before {
+            return;
+        }
+        let mut seen = self.site.seen();
+        seen.tally.bound += usize::from(before < Stage::Bound);
+        if pod.stage == Stage::Running {
+            seen.tally.running += 1;
+            *seen.running.entry(deployment(&key).to_owned()).or_default() += 1;
+        } else if let Some(key) = ObjectKey::parse(&key) {
+            tokio::spawn(Arc::clone(self).answer(key, pod));
+        }
+    }
+
+    /// Until the voters have taken it.
+    async fn answer(self: Arc<Self>, key: ObjectKey, pod: Pod) {
+        let now = SystemClock::default().now().time();
+        while let Err(refusal) = pod.sync_by(&key, &self.api, &now).await {
+            if !refusal.may_pass() && !refusal.is("Conflict") {
+                return tracing::warn!(%key, %refusal, "a node cannot answer for its pod");
+            }
+            sleep(RETRY).await;
+        }
+    }
+}
+
+/// The name of the Deployment of the pod under a key.
+fn deployment(key: &str) -> &str {
+    let name = key.rsplit('/').next().unwrap_or_default();
+    name.rsplitn(3, '-').last().unwrap_or_default()
+}

@@ -1,0 +1,76 @@
+//! The program's other processes: each is this program again, takes orders on its input and answers each on its output, a line of JSON.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// One of them. Dropping it kills it.
+pub(crate) struct Process {
+    role: &'static str,
+    child: Child,
+    answers: Receiver<String>,
+    patience: Duration,
+}
+
+impl Process {
+    /// In a role, which is its only argument.
+    pub(crate) fn start(role: &'static str, patience: Duration) -> anyhow::Result<Self> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg(role).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().with_context(|| format!("start a process: {role}"))?;
+        let output = BufReader::new(child.stdout.take().context("its output")?);
+        let (answer, answers) = mpsc::channel();
+        std::thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|it| answer.send(it))
+        });
+        Ok(Self { role, child, answers, patience })
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Returns when it is carried out.
+    pub(crate) fn ask<A: DeserializeOwned>(&self, order: &impl Serialize) -> anyhow::Result<A> {
+        let (role, mut line) = (self.role, serde_json::to_vec(order)?);
+        line.push(b'\n');
+        let mut input = self.child.stdin.as_ref().context("its input")?;
+        input.write_all(&line).with_context(|| format!("{role}: the process has ended"))?;
+        let answer = self.answers.recv_timeout(self.patience);
+        let answer = answer.with_context(|| format!("{role}: the process does not answer"))?;
+        serde_json::from_str::<Result<A, String>>(&answer)?.map_err(|why| anyhow!("{role}: {why}"))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The other end. The first order makes what carries out the others; the process ends with its input.
+pub(crate) fn obey<First: DeserializeOwned, Order: DeserializeOwned, State>(
+    begin: impl FnOnce(First) -> anyhow::Result<(State, Value)>,
+    carry_out: impl Fn(&mut State, Order) -> anyhow::Result<Value>,
+) -> anyhow::Result<()> {
+    let answer = |answer: anyhow::Result<Value>| {
+        let answer = answer.map_err(|error| format!("{error:#}"));
+        anyhow::Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&answer)?)?)
+    };
+    let mut lines = std::io::stdin().lines();
+    let (mut state, first) = begin(serde_json::from_str(&lines.next().context("no order")??)?)?;
+    answer(Ok(first))?;
+    for line in lines {
+        answer(carry_out(&mut state, serde_json::from_str(&line?)?))?;
+    }
+    // Nothing of it is wanted any more, and its threads need not be waited for.
+    std::process::exit(0)
+}

@@ -1,0 +1,15 @@
+//! The program itself, as small as it goes: processes, TLS, feeds and beats.
+
+use std::process::Command;
+
+#[test]
+fn hollow_nodes_on_the_wire_run_pods_and_are_told_of_endpoints() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let arguments = "--nodes 10 --members 3 --pods 20 --factor 5 --deadline 120 --stories pods,services,endpoint";
+    let mut program = Command::new(env!("CARGO_BIN_EXE_podium-scale"));
+    program.args(arguments.split(' ')).arg("--report").arg(folder.path());
+    let output = program.output().expect("it starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tables = std::fs::read_to_string(folder.path().join("figures.md")).expect("tables");
+    assert!(tables.contains("| an endpoint of 10 Services changes"), "{tables}");
+}

@@ -1,0 +1,42 @@
+//! One replicated volume under all faults, block by block, with many seeds.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use clap::Args;
+
+use crate::seeds::Seeds;
+
+/// Many volumes.
+#[derive(Args)]
+pub(crate) struct Volumes {
+    #[command(flatten)]
+    seeds: Seeds,
+    /// Prints each fault, order, commit and piece of work.
+    #[arg(long)]
+    trace: bool,
+}
+
+/// Runs all seeds; prints failures as they come, and what has happened in all of them.
+pub(crate) fn run(volumes: &Volumes) -> ExitCode {
+    let began = Instant::now();
+    let reports = volumes.seeds.drawn().run(|seed| {
+        let report = podium_volume_sim::run(seed, volumes.trace);
+        report.trace.iter().for_each(|line| println!("{line}"));
+        if let Some(violation) = &report.violation {
+            let repeat = format!("podium-sim volumes --seeds 1 --first {seed} --trace");
+            println!("seed {seed} violates: {violation}\nto repeat it: {repeat}");
+        }
+        report
+    });
+    let mut counts = BTreeMap::<&str, u64>::new();
+    for (what, count) in reports.iter().flat_map(|report| &report.counts) {
+        *counts.entry(what).or_default() += count;
+    }
+    counts.iter().for_each(|(what, count)| println!("{count:>10} {what}"));
+    let failed = reports.iter().filter(|report| report.violation.is_some()).count();
+    let (passed, took) = (reports.len() - failed, began.elapsed().as_secs_f64());
+    println!("{passed} seeds passed, {failed} failed; took {took:.1} s");
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

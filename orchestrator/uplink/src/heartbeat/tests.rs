@@ -1,0 +1,262 @@
+//! Three nodes in one process, joined by pipes that can be cut.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use podium_api::seams::SystemClock;
+use podium_store::{HistoryLimits, MemberId, Mirror, MirrorChange, Record, Revision};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
+
+use crate::golden::check;
+use crate::withdrawal::withdrawn;
+
+use super::*;
+
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Ways from one node to others.
+struct Pipes {
+    from: String,
+    boards: BTreeMap<String, Arc<Board>>,
+    /// Nothing passes any more, and nobody is told.
+    cut: Arc<AtomicBool>,
+}
+
+impl Reach for Pipes {
+    fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
+        Box::pin(async move {
+            let board = Arc::clone(self.boards.get(&voter).ok_or("no such voter")?);
+            if self.cut.load(Ordering::Relaxed) {
+                return Err("no route".to_owned());
+            }
+            let (here, relay_here) = tokio::io::duplex(4096);
+            let (relay_there, there) = tokio::io::duplex(4096);
+            let cut = Arc::clone(&self.cut);
+            tokio::spawn(relay(relay_here, relay_there, cut));
+            let (from, votes) = (self.from.clone(), self.from != "n3");
+            tokio::spawn(async move { drop(serve(there, &from, votes, &board).await) });
+            Ok(Box::new(here) as Box<dyn Session>)
+        })
+    }
+}
+
+/// Passes bytes on both ways until it is cut; then it swallows them.
+async fn relay(one: impl Session, other: impl Session, cut: Arc<AtomicBool>) {
+    let ((mut a, mut b), (mut c, mut d)) = (split(one), split(other));
+    let there = pass(&mut a, &mut d, &cut);
+    let back = pass(&mut c, &mut b, &cut);
+    tokio::select! {
+        () = there => {}
+        () = back => {}
+    }
+}
+
+async fn pass(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    cut: &AtomicBool,
+) {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let mut bytes = [0; 512];
+    while let Ok(count @ 1..) = from.read(&mut bytes).await {
+        if !cut.load(Ordering::Relaxed) && to.write_all(&bytes[..count]).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Fast enough for a test.
+fn timings() -> Timings {
+    let millis = Duration::from_millis;
+    Timings { beat: millis(20), silence: millis(300), alone: millis(900), ..Timings::default() }
+}
+
+fn progress(name: &str) -> Arc<Progress> {
+    Progress::new(name, watch::channel(Directory::new()).1)
+}
+
+struct Room {
+    boards: BTreeMap<String, Arc<Board>>,
+    cuts: BTreeMap<String, Arc<AtomicBool>>,
+    cut_off: BTreeMap<String, watch::Receiver<Option<String>>>,
+}
+
+/// `n1` and `n2` vote, `n3` does not.
+fn room() -> Room {
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
+    let names = ["n1", "n2", "n3"];
+    let board = |name: &&str| {
+        let board = Board::new(name, timings(), Arc::clone(&clock), progress(name));
+        ((*name).to_owned(), board)
+    };
+    let boards: BTreeMap<_, _> = names.iter().map(board).collect();
+    let mut room = Room { boards, cuts: BTreeMap::new(), cut_off: BTreeMap::new() };
+    for (name, board) in &room.boards {
+        let cut = Arc::new(AtomicBool::new(false));
+        let voters = BTreeSet::from(["n1".to_owned(), "n2".to_owned()]);
+        let pipes =
+            Pipes { from: name.clone(), boards: room.boards.clone(), cut: Arc::clone(&cut) };
+        let (cut_off, told) = watch::channel(None);
+        let heart = Heart {
+            board: Arc::clone(board),
+            voters: watch::channel(voters).1,
+            reach: Arc::new(pipes),
+            ready: watch::channel(true).1,
+            cut_off,
+        };
+        tokio::spawn(heart.run());
+        room.cuts.insert(name.clone(), cut);
+        room.cut_off.insert(name.clone(), told);
+    }
+    room
+}
+
+async fn until(beats: &mut broadcast::Receiver<Beat>, what: impl Fn(&Beat) -> bool) -> Beat {
+    let found = async {
+        loop {
+            match beats.recv().await {
+                Ok(beat) if what(&beat) => return beat,
+                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Err(error) => panic!("{error}"),
+            }
+        }
+    };
+    timeout(DEADLINE, found).await.expect("such a beat in time")
+}
+
+#[tokio::test]
+async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
+    let room = room();
+    let mut beats = room.boards["n1"].subscribe();
+    let hears = |beat: &Beat, of: &str| beat.hears.contains_key(of);
+    until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n1") && hears(beat, "n3")).await;
+    let beat = until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n3")).await;
+    assert!(beat.ready && beat.hears.values().all(|age| *age < DEADLINE));
+    let says = async {
+        while !hears(&room.boards["n3"].beat(true), "n2") {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(DEADLINE, says).await.expect("n3 hears the answers of n2");
+    let mut beats = room.boards["n1"].subscribe();
+    // The first of them may have been made before.
+    for _ in 0..3 {
+        let beat = until(&mut beats, |beat| beat.from == "n3").await;
+        assert!(beat.ready && beat.hears.is_empty(), "it does not vote: {:?}", beat.hears);
+    }
+    let last = |node: &str| room.boards["n1"].last(node);
+    assert!(last("n3").is_some() && last("n3") <= last("n1"), "its own node it always hears");
+    assert_eq!(last("n9"), None);
+}
+
+#[tokio::test]
+async fn node_that_was_cut_off_says_so_and_is_heard_again_when_the_cut_is_mended() {
+    let mut room = room();
+    let mut beats = room.boards["n1"].subscribe();
+    until(&mut beats, |beat| beat.from == "n3").await;
+    room.cuts["n3"].store(true, Ordering::Relaxed);
+    let told = room.cut_off.get_mut("n3").expect("n3");
+    let line = timeout(DEADLINE, told.wait_for(Option::is_some)).await.expect("in time");
+    let line = line.expect("told").clone().expect("a line");
+    assert_eq!(line, "cut off: none of the voters answers (n1, n2); the pods go on");
+    let old = Duration::from_millis(300);
+    until(&mut beats, |beat| beat.from == "n2" && beat.hears.get("n3").is_some_and(|it| *it > old))
+        .await;
+    room.cuts["n3"].store(false, Ordering::Relaxed);
+    until(&mut beats, |beat| beat.from == "n3").await;
+    let told = room.cut_off.get_mut("n3").expect("n3");
+    let _ =
+        timeout(DEADLINE, told.wait_for(Option::is_none)).await.expect("in time").expect("told");
+}
+
+#[tokio::test]
+async fn stranger_that_says_nothing_known_is_not_heard() {
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
+    let board = Board::new("n1", timings(), clock, progress("n1"));
+    let (mut here, there) = tokio::io::duplex(64);
+    frame::say(&mut here, &(99_u8, "x"), DEADLINE).await.expect("written");
+    let ended = serve(there, "n2", true, &board).await;
+    assert!(matches!(ended, Err(FrameError::Malformed(_))));
+    assert!(board.beat(true).hears.is_empty());
+}
+
+fn record(key: &ObjectKey, revision: u64, value: &Value) -> Record {
+    let at = Revision(revision);
+    let (key, value) = (key.storage_key().into(), value.to_string().into_bytes().into());
+    Record { key, value, create_revision: at, mod_revision: at, version: 1 }
+}
+
+/// The slice of a Service with one pod, `web`.
+fn slice(revision: u64, ending: bool) -> Record {
+    let conditions = json!({"ready": !ending, "serving": true, "terminating": ending});
+    let endpoint =
+        json!({"addresses": ["10.244.0.2"], "conditions": conditions, "targetRef": {"uid": "web"}});
+    let value =
+        json!({"metadata": {"name": "web"}, "addressType": "IPv4", "endpoints": [endpoint]});
+    record(&ObjectKey::new(resources::ENDPOINT_SLICES, "default", "web"), revision, &value)
+}
+
+#[tokio::test]
+async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
+    let room = room();
+    let store = Mirror::new(MemberId(1), HistoryLimits::default());
+    let node = |name: &String| {
+        let key = ObjectKey::new(resources::NODES, "", name.clone());
+        record(&key, 4, &json!({"metadata": {"name": name}}))
+    };
+    let pod = |name: &str| {
+        let key = ObjectKey::new(resources::PODS, "default", name);
+        let deleted = "2026-12-18T12:00:00Z";
+        let metadata = json!({"name": name, "namespace": "default", "uid": name, "deletionTimestamp": deleted});
+        record(&key, 5, &json!({"metadata": metadata}))
+    };
+    let nodes = room.boards.keys().map(node);
+    let objects = nodes.chain([slice(5, false), pod("web"), pod("alone")]).collect();
+    assert!(store.reset(Revision(5), objects));
+    for name in ["n1", "n2"] {
+        tokio::spawn(Arc::clone(&room.boards[name].progress).follow(Arc::new(store.clone())));
+    }
+    let pod = |name: &str| ObjectKey::new(resources::PODS, "default", name);
+    let waiter = Arc::clone(&room.boards["n3"].progress);
+    withdrawn(Arc::new(store.clone()), &waiter, pod("alone"), "alone").await;
+    let is_last = Arc::new(AtomicBool::new(false));
+    let (seen, of, from) = (Arc::clone(&is_last), pod("web"), Arc::new(store.clone()));
+    let waiting = tokio::spawn(async move {
+        withdrawn(from, &waiter, of, "web").await;
+        seen.load(Ordering::SeqCst)
+    });
+    let programmed = |name: &str, revision| room.boards[name].progress.programmed(revision);
+    room.boards.keys().for_each(|name| programmed(name, 5));
+    assert!(store.apply(Revision(7), vec![MirrorChange::Put(Arc::new(slice(7, true)))]));
+    programmed("n1", 7);
+    programmed("n3", 8);
+    // What n3 says of its table comes before the last of these beats.
+    let mut beats = room.boards["n1"].subscribe();
+    for _ in 0..3 {
+        until(&mut beats, |beat| beat.from == "n3").await;
+    }
+    is_last.store(true, Ordering::SeqCst);
+    programmed("n2", 7);
+    let was_last = timeout(DEADLINE, waiting).await.expect("in time").expect("no panic");
+    assert!(was_last, "the pod was let go before n2 had taken it out");
+}
+
+#[test]
+fn what_is_said_stays_as_it_is() {
+    let hears = vec![("n2".to_owned(), 300)];
+    check(&Said::V1 { ready: true, hears }, b"\x00\x01\x01\x02n2\xac\x02");
+    check(&Said::Services(Standing { programmed: 300, waiting: 1 }), b"\x01\xac\x02\x01");
+    check(&Noted::V1, b"\x00");
+    check(&Noted::Services { everywhere: 300 }, b"\x01\xac\x02");
+}
+
+#[test]
+fn workers_of_a_large_cluster_beat_more_seldom_and_often_enough() {
+    assert_eq!([0, 3000, 3001, 10_000, 100_000].map(beats_apart), [1, 1, 2, 3, 3]);
+    let timings = Timings::default();
+    let longest = timings.beat * BEATS_APART_MAX;
+    assert!(longest < timings.quiet && longest + Duration::from_secs(2) < timings.silence);
+}

@@ -1,0 +1,38 @@
+//! The way to some voter.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::future::BoxFuture;
+
+use super::{Dial, Session};
+use crate::trunk::Purpose;
+use crate::voters::Voters;
+use crate::way::Way;
+
+/// One voter after the other.
+pub struct AnyVoter {
+    /// To each of them.
+    pub way: Arc<dyn Way>,
+    /// Who votes now.
+    pub voters: Voters,
+    /// Whose turn it is.
+    pub turn: AtomicUsize,
+}
+
+impl Dial for AnyVoter {
+    fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
+        Box::pin(async move {
+            let keys = self.voters.keys();
+            let start = self.turn.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
+            let mut last = "no voter is known".to_owned();
+            for key in keys.iter().cycle().skip(start).take(keys.len()) {
+                match self.way.open(key, Purpose::Calls).await {
+                    Ok(session) => return Ok(session),
+                    Err(reason) => last = reason,
+                }
+            }
+            Err(last)
+        })
+    }
+}

@@ -1,0 +1,62 @@
+//! A copy's file, on a disk with a cache.
+
+use crate::dice::Dice;
+
+/// How large a volume can grow. A byte of the record is a block here, and each has a dirty bit.
+pub(crate) const BLOCKS: usize = 8;
+
+/// What each block holds: a stamp that is higher for a later write. It is even, unless that write was torn.
+pub(crate) type Blocks = [u64; BLOCKS];
+
+/// See the module.
+#[derive(Debug, Clone)]
+pub(crate) struct File {
+    pub(crate) size: u64,
+    /// What is read.
+    pub(crate) cached: Blocks,
+    /// What a power cut leaves for sure.
+    pub(crate) durable: Blocks,
+    pub(crate) bits: u8,
+    /// One that is not can still be written by who has it open.
+    pub(crate) is_linked: bool,
+}
+
+/// What md asks of a disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Request {
+    Read(usize),
+    Write(usize, u64),
+    Flush,
+    ReadBits,
+    /// Behind a flush, and through the cache.
+    WriteBits(u8),
+}
+
+impl File {
+    pub(crate) fn new(size: u64, stamp: u64) -> Self {
+        let blocks = std::array::from_fn(|block| if (block as u64) < size { stamp } else { 0 });
+        Self { size, cached: blocks, durable: blocks, bits: 0, is_linked: true }
+    }
+
+    /// Gives what was read.
+    pub(crate) fn serve(&mut self, request: Request) -> u64 {
+        match request {
+            Request::Read(block) => return self.cached[block],
+            Request::ReadBits => return self.bits.into(),
+            Request::Write(block, stamp) => self.cached[block] = stamp,
+            Request::Flush => self.durable = self.cached,
+            Request::WriteBits(bits) => (self.durable, self.bits) = (self.cached, bits),
+        }
+        0
+    }
+
+    /// Each write that was not flushed is lost, kept or torn.
+    pub(crate) fn lose_power(&mut self, dice: &mut Dice) {
+        for (durable, cached) in self.durable.iter_mut().zip(self.cached) {
+            if *durable != cached {
+                *durable = [*durable, *durable, cached, cached | 1][dice.within(0..4) as usize];
+            }
+        }
+        self.cached = self.durable;
+    }
+}

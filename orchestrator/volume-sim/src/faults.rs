@@ -1,0 +1,188 @@
+//! What goes wrong, and the course of one seed.
+
+use crate::agent::Agent;
+use crate::world::{Event, NAMES, Node, Time, World};
+
+/// How long things go wrong.
+const STORM: Time = 90_000;
+/// Longer than a copy that has failed often is left waiting, twice over.
+const RECOVERY: Time = 300_000;
+/// A node that has been silent for this long is taken for dead.
+const SILENCE: Time = 3_500;
+
+/// See the module. Each lasts for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    PowerCut,
+    /// The program is killed; kernel and pod go on.
+    NodeKilled,
+    /// The whole machine stands still.
+    Pause,
+    /// Nothing comes or goes.
+    Cable,
+    /// It reaches the store, and no other copy.
+    Overlay,
+    /// It reaches the other copies, and not the store.
+    Deaf,
+    BadDisk,
+    /// It is taken for dead although it is not.
+    Slander,
+    NoQuorum,
+}
+
+/// A kernel that is not as `podium_disks::mirror` makes it: traps that the model must show, too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Flaw {
+    /// md goes on without a leg that fails.
+    NoGates,
+    /// A broken connection is made again to the same offer.
+    Reconnects,
+    /// A copy that joins does not bring its own dirty bits.
+    OwnBitsForgotten,
+    /// A leg is shown as in sync before its disk was flushed.
+    InSyncUnflushed,
+}
+
+/// Until when what is wrong with a machine.
+#[derive(Default)]
+pub(crate) struct Harms {
+    pub(crate) is_off: bool,
+    pub(crate) paused_until: Time,
+    pub(crate) cut_until: Time,
+    overlay_until: Time,
+    pub(crate) deaf_until: Time,
+    pub(crate) bad_disk_until: Time,
+    /// From when until when it is taken for dead.
+    away: (Time, Time),
+}
+
+impl World {
+    pub(crate) fn live(&mut self) {
+        self.store.is_moody = !self.dice.one_in(4);
+        // Each seed has its own mix: a fault that is always there hides what only shows without it.
+        let all = [Fault::PowerCut, Fault::NodeKilled, Fault::Pause, Fault::Cable, Fault::Overlay];
+        let all =
+            all.into_iter().chain([Fault::Deaf, Fault::BadDisk, Fault::Slander, Fault::NoQuorum]);
+        let faults: Vec<Fault> = all.filter(|_| !self.dice.one_in(3)).collect();
+        let calm = self.dice.within(1_500..8_000);
+        while self.now < STORM && self.report.violation.is_none() {
+            // Half of all blows fall right behind a commit, where the protocol is between two steps.
+            let (wait, revision) = (self.dice.within(0..calm), self.store.revision());
+            let aims = self.dice.one_in(2);
+            self.until(wait, |world| aims && world.store.revision() > revision);
+            let wait = self.dice.within(0..60);
+            self.pass(wait);
+            match self.dice.pick(&faults).filter(|_| !self.dice.one_in(3)) {
+                Some(fault) => self.strike(fault),
+                None => self.lead_at_random(),
+            }
+        }
+        self.store.is_moody = false;
+        self.recover();
+    }
+
+    fn strike(&mut self, fault: Fault) {
+        let anyone = self.dice.within(0..NAMES.len() as u64) as Node;
+        let writer = self.machines.iter().position(|it| it.array.is_some());
+        let node = writer.filter(|_| self.dice.one_in(3)).unwrap_or(anyone);
+        let longest = self.dice.pick(&[500, 3_000, 10_000, 25_000]).unwrap_or_default();
+        let all_at_once = fault == Fault::PowerCut && self.dice.one_in(6);
+        for node in (0..NAMES.len()).filter(|it| all_at_once || *it == node) {
+            let time = self.dice.within(1..longest);
+            self.harm(node, fault, time);
+        }
+    }
+
+    pub(crate) fn harm(&mut self, node: Node, fault: Fault, time: Time) {
+        self.trace(node, || format!("suffers {fault:?} for {time} ms"));
+        self.count("faults");
+        let (end, machine) = (self.now + time, &mut self.machines[node]);
+        let until = match fault {
+            Fault::PowerCut if !machine.harms.is_off => {
+                (machine.process, machine.offer, machine.array) = (None, None, None);
+                (machine.agent, machine.harms.is_off) = (Agent::default(), true);
+                machine.file.take_if(|file| !file.is_linked);
+                machine.file.iter_mut().for_each(|file| file.lose_power(&mut self.dice));
+                None
+            }
+            Fault::NodeKilled if machine.process.is_some() => {
+                machine.process = None;
+                None
+            }
+            Fault::PowerCut | Fault::NodeKilled => return,
+            Fault::Pause => Some(&mut machine.harms.paused_until),
+            Fault::Cable => Some(&mut machine.harms.cut_until),
+            Fault::Overlay => Some(&mut machine.harms.overlay_until),
+            Fault::Deaf => Some(&mut machine.harms.deaf_until),
+            Fault::BadDisk => Some(&mut machine.harms.bad_disk_until),
+            Fault::NoQuorum => Some(&mut self.store.lacks_quorum_until),
+            Fault::Slander => None,
+        };
+        until.into_iter().for_each(|until| *until = end.max(*until));
+        match fault {
+            Fault::Slander => machine.harms.away = (self.now, end),
+            Fault::Overlay | Fault::BadDisk | Fault::NoQuorum => {}
+            _ => machine.harms.away = (self.now + SILENCE, end),
+        }
+        self.after(time, node, Event::Mend(fault));
+    }
+
+    pub(crate) fn mend(&mut self, node: Node, fault: Fault) {
+        let machine = &mut self.machines[node];
+        if fault == Fault::PowerCut {
+            (machine.harms.is_off, machine.boot) = (false, machine.boot + 1);
+        }
+        let starts = matches!(fault, Fault::PowerCut | Fault::NodeKilled);
+        if starts && !machine.harms.is_off && machine.process.is_none() {
+            self.start_process(node);
+        }
+    }
+
+    pub(crate) fn are_linked(&self, one: Node, other: Node) -> bool {
+        let is_cut = |node: Node| {
+            let harms = &self.machines[node].harms;
+            self.now < harms.cut_until.max(harms.overlay_until)
+        };
+        one == other || !(is_cut(one) || is_cut(other))
+    }
+
+    /// Whether it has not heard the voters for a while.
+    pub(crate) fn is_cut_off(&self, node: Node) -> bool {
+        let harms = &self.machines[node].harms;
+        self.away()[node] && self.now < harms.cut_until.max(harms.deaf_until)
+    }
+
+    /// Who is taken for dead.
+    pub(crate) fn away(&self) -> [bool; NAMES.len()] {
+        self.machines.each_ref().map(|it| (it.harms.away.0..it.harms.away.1).contains(&self.now))
+    }
+
+    /// When the faults have ended: all is made whole, then rests, then is erased.
+    fn recover(&mut self) {
+        self.pass(30_000);
+        let end = self.now + RECOVERY;
+        while !self.is_whole() && self.report.violation.is_none() {
+            if self.is_beyond_help() {
+                return self.count("volumes whose files were all lost");
+            }
+            if self.now >= end {
+                return self.violate("it does not become whole".to_owned());
+            }
+            self.lead_to_health();
+            self.pass(1_000);
+        }
+        self.pass(5_000);
+        let (revision, promised) = (self.store.revision(), self.promises.acknowledged);
+        self.pass(35_000);
+        if self.store.revision() != revision {
+            self.violate("it is not left alone".to_owned());
+        } else if self.placed.is_some() && self.promises.acknowledged == promised {
+            self.violate("its pod does not write".to_owned());
+        }
+        self.placed = None;
+        self.order(|spec| spec.erase = true);
+        if !self.until(30_000, Self::is_erased) {
+            self.violate("it is not erased".to_owned());
+        }
+    }
+}

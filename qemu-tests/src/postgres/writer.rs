@@ -1,0 +1,127 @@
+//! A thread for each machine that inserts numbered rows, one transaction after the other, whenever a database answers there.
+
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::wire::Connection;
+
+/// Between two transactions, so that emulated machines have time for their heartbeats.
+const PACE: Duration = Duration::from_millis(30);
+/// Between two attempts to connect: a server that recovers starts a process for each.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// A transaction that a server has said to be committed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Acknowledged {
+    pub(super) number: u64,
+    pub(super) machine: u16,
+    sent: Instant,
+    pub(super) answered: Instant,
+}
+
+/// The threads end with it.
+pub(super) struct Writer {
+    ways: Vec<SocketAddr>,
+    ledger: Shared,
+}
+
+#[derive(Clone, Default)]
+struct Shared(Arc<Mutex<Ledger>>);
+
+#[derive(Default)]
+struct Ledger {
+    numbers: u64,
+    acknowledged: Vec<Acknowledged>,
+    /// By machine.
+    lines: Vec<Line>,
+    is_over: bool,
+}
+
+#[derive(Default)]
+struct Line {
+    stream: Option<TcpStream>,
+    /// Why the last connection has ended.
+    complaint: String,
+}
+
+impl Writer {
+    /// `ways`: to the port of each machine.
+    pub(super) fn start(ways: Vec<SocketAddr>) -> Self {
+        let ledger = Shared::default();
+        ledger.lock().lines.resize_with(ways.len(), Line::default);
+        for (machine, way) in (0..).zip(ways.clone()) {
+            let ledger = ledger.clone();
+            std::thread::spawn(move || {
+                while let Err(error) = ledger.write(machine, way) {
+                    let line = Line { stream: None, complaint: format!("{error:#}") };
+                    ledger.lock().lines[usize::from(machine)] = line;
+                    std::thread::park_timeout(RETRY);
+                }
+            });
+        }
+        Self { ways, ledger }
+    }
+
+    pub(super) fn way_to(&self, machine: u16) -> SocketAddr {
+        self.ways[usize::from(machine)]
+    }
+
+    pub(super) fn acknowledged(&self) -> Vec<Acknowledged> {
+        self.ledger.lock().acknowledged.clone()
+    }
+
+    /// Those that were sent after this moment.
+    pub(super) fn acknowledged_since(&self, since: Instant) -> Vec<Acknowledged> {
+        self.ledger.lock().acknowledged.iter().filter(|it| it.sent > since).copied().collect()
+    }
+
+    pub(super) fn complaints(&self) -> Vec<String> {
+        self.ledger.lock().lines.iter().map(|line| line.complaint.clone()).collect()
+    }
+
+    pub(super) fn hang_up(&self, machine: u16) {
+        if let Some(stream) = self.ledger.lock().lines[usize::from(machine)].stream.take() {
+            // It may have ended by itself.
+            let _ = stream.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.ledger.lock().is_over = true;
+        (0..).take(self.ways.len()).for_each(|machine| self.hang_up(machine));
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, Ledger> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// For as long as one connection lasts; without an error when all is over.
+    fn write(&self, machine: u16, way: SocketAddr) -> anyhow::Result<()> {
+        if self.lock().is_over {
+            return Ok(());
+        }
+        let connection = Connection::open(way)?;
+        self.lock().lines[usize::from(machine)].stream = Some(connection.handle()?);
+        let mut connection = connection.sign_in()?;
+        while let Some(number) = self.next_number() {
+            let sent = Instant::now();
+            connection
+                .query(&format!("insert into entries values ({number}, repeat('x', 500))"))?;
+            let answered = Instant::now();
+            self.lock().acknowledged.push(Acknowledged { number, machine, sent, answered });
+            std::thread::park_timeout(PACE);
+        }
+        Ok(())
+    }
+
+    fn next_number(&self) -> Option<u64> {
+        let mut ledger = self.lock();
+        ledger.numbers += 1;
+        (!ledger.is_over).then_some(ledger.numbers)
+    }
+}

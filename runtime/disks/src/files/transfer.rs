@@ -1,0 +1,86 @@
+//! Files that leave the machine, or come from elsewhere: only what was written travels.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+
+use super::{Disks, Order, finish};
+use crate::copy::{self, Piece};
+use crate::disk::{Disk, Purpose};
+use crate::error::{DiskError, failed};
+
+/// Bytes at their offset, or why no more come.
+type Part<Data> = io::Result<(u64, Data)>;
+
+impl Disks {
+    /// How large a snapshot is, and those of its parts of `part_bytes` in which something was written, each with its offset.
+    ///
+    /// # Errors
+    /// It is not there, or no snapshot: a volume would change while it is read.
+    pub fn read_snapshot(
+        &self,
+        name: &str,
+        part_bytes: u64,
+    ) -> Result<(u64, impl Iterator<Item = Part<Vec<u8>>> + use<>), DiskError> {
+        let found = self.get(name)?;
+        if found.form.purpose != Purpose::Snapshot {
+            return Err(DiskError::InUse(name.to_owned()));
+        }
+        let file = File::open(&found.path).map_err(failed("open", &found.path))?;
+        let written = copy::written(&file, 0).map_err(failed("read", &found.path))?;
+        let touched = |it: Piece| it.at / part_bytes..(it.at + it.bytes).div_ceil(part_bytes);
+        let mut parts: Vec<u64> = written.into_iter().flat_map(touched).collect();
+        parts.dedup();
+        let bytes = found.bytes;
+        let read = move |part: u64| {
+            let at = part * part_bytes;
+            let mut data = vec![0; part_bytes.min(bytes - at) as usize];
+            file.read_exact_at(&mut data, at).map(|()| (at, data))
+        };
+        Ok((bytes, parts.into_iter().map(read)))
+    }
+
+    /// Makes a volume or a snapshot of exactly the ordered size from its parts, unless it is there. Between them are zeroes.
+    ///
+    /// # Errors
+    /// [`DiskError`], also if the parts end with an error; nothing is left of the file then.
+    pub fn fill<Data: AsRef<[u8]>>(
+        &self,
+        order: &Order<'_>,
+        parts: impl Iterator<Item = Part<Data>>,
+    ) -> Result<u64, DiskError> {
+        let _turn = self.turns.take(order.name)?;
+        if let Some(found) = self.find(order.name)? {
+            return found.disk.sync().map(|()| found.bytes);
+        }
+        self.sweep(order.name)?;
+        let named =
+            self.write_parts(order, parts).and_then(|(disk, file)| finish(&disk, &file, order));
+        named.inspect_err(|_| drop(self.sweep(order.name)))
+    }
+
+    fn write_parts<Data: AsRef<[u8]>>(
+        &self,
+        order: &Order<'_>,
+        parts: impl Iterator<Item = Part<Data>>,
+    ) -> Result<(Disk, File), DiskError> {
+        let (disk, file) =
+            self.begin(order, order.bytes, if order.snapshot { 0 } else { order.bytes })?;
+        let path = disk.unfinished(order.name);
+        if !order.snapshot {
+            self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes: order.bytes }])?;
+        }
+        for part in parts {
+            let (at, data) = part.map_err(failed("receive", &path))?;
+            let bytes = data.as_ref().len() as u64;
+            if at.saturating_add(bytes) > order.bytes {
+                return Err(failed("receive", &path)(io::Error::from(io::ErrorKind::FileTooLarge)));
+            }
+            if order.snapshot && bytes > 0 {
+                self.reserve(&disk, (&file, &path), &[Piece { at, bytes }])?;
+            }
+            file.write_all_at(data.as_ref(), at).map_err(failed("write", &path))?;
+        }
+        Ok((disk, file))
+    }
+}

@@ -1,0 +1,356 @@
+//! Mirrored volumes on a real kernel. They need the modules and templates of the image, so `vm_kernel` runs them there.
+//!
+//! All machines of a test are in that one kernel: each has a disk of its own, and an address of loopback.
+
+use std::fs::{self, File};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use podium_disks::mirror::{LegState, Mirror, Place, Resync};
+use podium_disks::{DiskError, Disks, Layout, Order};
+use podium_init::device_mapper::{DeviceMapper, Target};
+use podium_init::ext4::{self, TEMPLATES, VOLUMES};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+
+const MIB: u64 = 1 << 20;
+const DISK_BYTES: u64 = 256 * MIB;
+/// Three chunks of dirty bits.
+const BYTES: u64 = 48 * MIB;
+const CHUNKS: [u64; 3] = [0, 16 * MIB, 32 * MIB];
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// Nothing is called twice the same.
+fn fresh() -> u32 {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+struct Machine {
+    /// That of its leg, too.
+    number: u32,
+    volume: String,
+    disks: Disks,
+    disk: (String, Target),
+    folder: tempfile::TempDir,
+}
+
+/// Machines with equal, empty copies of a new volume.
+fn machines<const COUNT: usize>(block: bool) -> [Machine; COUNT] {
+    run("ip", &["link", "set", "lo", "up"]);
+    let volume = format!("volume-{}", fresh());
+    std::array::from_fn(|number| {
+        let machine = Machine::new(u32::try_from(number).expect("few"), &volume);
+        let order = Order { name: &volume, bytes: BYTES, block, copy: true, ..Order::default() };
+        assert_eq!(machine.disks.make(&order).expect("a copy"), BYTES);
+        machine
+    })
+}
+
+impl Machine {
+    fn new(number: u32, volume: &str) -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |name: &str| folder.path().join(name);
+        File::create(at("disk")).and_then(|it| it.set_len(DISK_BYTES)).expect("a file");
+        ext4::make(&Path::new(TEMPLATES).join(VOLUMES[1].name), &at("disk")).expect("ext4");
+        let device = run("losetup", &["-f"]);
+        run("losetup", &[&device, &at("disk").to_string_lossy()]);
+        let (name, text) = (format!("disk-{}", fresh()), format!("{device} 0"));
+        let target = Target { kind: "linear".to_owned(), sectors: DISK_BYTES / 512, text };
+        let device = DeviceMapper::open().and_then(|it| it.create(&name, &target)).expect("a disk");
+        fs::create_dir_all(at("disks/data")).expect("a folder");
+        let device = format!("/dev/dm-{}", rustix::fs::minor(device));
+        mount(device, at("disks/data"), "ext4", MountFlags::empty(), None).expect("mounted");
+        let (given, templates) = (vec!["data".to_owned()], TEMPLATES.into());
+        let layout =
+            Layout { state: at("state"), others: at("disks"), given, templates, run: at("run") };
+        Self {
+            number,
+            volume: volume.to_owned(),
+            disks: Disks::new(layout),
+            disk: (name, target),
+            folder,
+        }
+    }
+
+    fn mirror(&self) -> Mirror<'_> {
+        self.disks.mirror(&self.volume).expect("a name")
+    }
+
+    fn offer(&self) -> Place {
+        let address = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + self.number);
+        let offer = format!("offer-{}", fresh());
+        self.mirror().offer(address, &offer).expect("offered");
+        assert_eq!(self.mirror().observe().expect("seen").offer.as_ref(), Some(&offer));
+        Place::Offered { address, offer, patience: Duration::from_secs(10) }
+    }
+
+    /// As its writer, with all the others in sync.
+    fn open(&self, others: &[&Machine]) {
+        self.mirror()
+            .open(self.number, u32::try_from(others.len() + 1).expect("few"))
+            .expect("open");
+        others.iter().for_each(|other| self.take_in(other, Resync::Partial));
+    }
+
+    fn take_in(&self, other: &Machine, resync: Resync) {
+        let place = if other.number == self.number { Place::Own } else { other.offer() };
+        self.mirror().join(other.number, &place, resync).expect("joined");
+        self.sees(other, LegState::InSync);
+    }
+
+    fn sees(&self, other: &Machine, state: LegState) {
+        let end = Instant::now() + LIMIT;
+        loop {
+            let open = self.mirror().observe().expect("seen").open.expect("open");
+            if open.legs.get(&other.number).is_some_and(|leg| leg.state == state) {
+                return;
+            }
+            assert!(Instant::now() < end, "leg {} is not {state:?}: {open:?}", other.number);
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn is_connected_to(&self, other: &Machine) -> bool {
+        self.mirror().observe().expect("seen").open.expect("open").legs[&other.number].connected
+    }
+
+    /// A block of this byte, and a flush, by a thread of its own.
+    fn begin_to_write(&self, at: u64, byte: u8) -> JoinHandle<std::io::Result<()>> {
+        let device = File::options().write(true).open(self.mirror().device().expect("open"));
+        let device = device.expect("the device");
+        thread::spawn(move || {
+            device.write_all_at(&[byte; 4096], at).and_then(|()| device.sync_all())
+        })
+    }
+
+    fn write(&self, at: u64, byte: u8) {
+        self.begin_to_write(at, byte).join().expect("no panic").expect("written");
+    }
+
+    fn read(&self, at: u64) -> u8 {
+        first_byte(&self.mirror().device().expect("open"), at)
+    }
+
+    fn file(&self) -> PathBuf {
+        let folder = self.folder.path().join("disks/data/podium-volumes");
+        let mut forms = ["block-copy", "ext4-copy"].into_iter();
+        let path = |form: &str| folder.join(&self.volume).with_extension(form);
+        path(forms.find(|form| path(form).exists()).expect("a copy"))
+    }
+
+    /// What its copy has at the beginning of each chunk.
+    fn has(&self) -> [u8; 3] {
+        CHUNKS.map(|at| first_byte(&self.file(), MIB + at))
+    }
+
+    /// Past md, which so knows nothing of it.
+    fn spoil(&self, at: u64, byte: u8) {
+        let file = File::options().write(true).open(self.file()).expect("the copy");
+        file.write_all_at(&[byte; 4096], MIB + at).and_then(|()| file.sync_all()).expect("written");
+    }
+
+    /// Until md has cleared the bits of all that was written.
+    fn rest(&self) {
+        let end = Instant::now() + LIMIT;
+        while first_byte(&self.file(), 8192 + 256) != 0 {
+            assert!(Instant::now() < end, "chunks stay dirty");
+            thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    fn break_disk(&self) {
+        let errors =
+            Target { kind: "error".to_owned(), text: String::new(), ..self.disk.1.clone() };
+        DeviceMapper::open().and_then(|it| it.replace(&self.disk.0, &errors)).expect("replaced");
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let _ = (self.mirror().abandon(), self.mirror().close(), self.mirror().fence());
+        let _ = unmount(self.folder.path().join("disks/data"), UnmountFlags::DETACH);
+        let _ = DeviceMapper::open().and_then(|it| it.remove(&self.disk.0));
+        let device = self.disk.1.text.trim_end_matches(" 0");
+        let _ = Command::new("losetup").args(["-d", device]).status();
+    }
+}
+
+fn run(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output().expect(program);
+    assert!(output.status.success(), "{program}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+/// From the disk, not from a cache.
+fn first_byte(path: &Path, at: u64) -> u8 {
+    let (file, mut byte) = (File::open(path).expect("opened"), [0]);
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("advised");
+    file.read_exact_at(&mut byte, at).expect("read");
+    byte[0]
+}
+
+#[test]
+fn a_write_waits_for_a_copy_that_is_cut_off_until_it_is_healed_or_given_up() {
+    let [a, b, c] = machines(true);
+    a.open(&[&b, &c]);
+    a.write(CHUNKS[0], 1);
+    assert_eq!([a.has(), b.has(), c.has()], [[1, 0, 0]; 3]);
+
+    b.mirror().fence().expect("fenced");
+    let held = a.begin_to_write(CHUNKS[1], 2);
+    a.sees(&b, LegState::Held);
+    let place = b.offer();
+    assert!(!held.is_finished() && !a.is_connected_to(&b));
+    a.mirror().heal(b.number, &place).expect("healed");
+    held.join().expect("no panic").expect("written");
+    a.sees(&b, LegState::InSync);
+    assert_eq!([a.has(), b.has(), c.has()], [[1, 2, 0]; 3]);
+
+    c.mirror().fence().expect("fenced");
+    let held = a.begin_to_write(CHUNKS[2], 3);
+    a.sees(&c, LegState::Held);
+    assert!(!held.is_finished());
+    a.mirror().give_up(c.number).expect("given up");
+    held.join().expect("no panic").expect("written");
+    assert_eq!([a.has(), b.has(), c.has()], [[1, 2, 3], [1, 2, 3], [1, 2, 0]]);
+    assert!(matches!(a.mirror().heal(c.number, &c.offer()), Err(DiskError::Closed(_))));
+    a.take_in(&c, Resync::Partial);
+    assert_eq!(c.has(), [1, 2, 3]);
+}
+
+#[test]
+fn a_writer_that_is_fenced_returns_with_what_either_side_has_dirtied_and_no_more() {
+    let [a, b] = machines(true);
+    a.open(&[&b]);
+    a.write(CHUNKS[0], 1);
+    b.rest();
+    b.mirror().fence().expect("fenced");
+    let held = a.begin_to_write(CHUNKS[1], 9);
+    a.sees(&b, LegState::Held);
+    assert!(!held.is_finished());
+    // The worst order: it goes on alone for a moment.
+    a.mirror().give_up(b.number).expect("given up");
+    held.join().expect("no panic").expect("written");
+    a.mirror().abandon().expect("abandoned");
+    a.mirror().close().expect("closed");
+    assert_eq!(a.mirror().observe().expect("seen").open, None);
+    a.spoil(CHUNKS[0], 7);
+
+    b.mirror().open(b.number, 2).expect("open");
+    assert_eq!(CHUNKS.map(|at| b.read(at)), [1, 0, 0]);
+    b.write(CHUNKS[2], 3);
+    // Dirty bits outlive a volume that is closed.
+    b.mirror().close().expect("closed");
+    b.open(&[&a]);
+    assert_eq!([a.has(), b.has()], [[7, 0, 3], [1, 0, 3]]);
+
+    b.mirror().give_up(a.number).expect("given up");
+    b.take_in(&a, Resync::Whole);
+    assert_eq!(a.has(), [1, 0, 3]);
+}
+
+#[test]
+fn a_copy_that_was_away_while_the_volume_grew_gets_what_was_written_behind_its_old_end() {
+    let [a, b] = machines(true);
+    a.mirror().open(a.number, 2).expect("open");
+    let larger = BYTES + 16 * MIB;
+    for machine in [&a, &b] {
+        machine.disks.grow(&machine.volume, larger).expect("grown");
+    }
+    a.mirror().grow(larger).expect("grown");
+    a.write(BYTES, 5);
+    a.mirror().close().expect("closed");
+    a.open(&[&b]);
+    assert_eq!(first_byte(&b.file(), MIB + BYTES), 5);
+}
+
+#[test]
+fn a_disk_that_fails_holds_writes_on_either_side_and_the_other_goes_on() {
+    for failing in [0, 1] {
+        let both: [Machine; 2] = machines(true);
+        let (writer, broken, sound) = (&both[0], &both[failing], &both[1 - failing]);
+        writer.open(&[&both[1]]);
+        writer.write(CHUNKS[0], 1);
+        broken.break_disk();
+        let held = writer.begin_to_write(CHUNKS[0], 2);
+        writer.sees(broken, LegState::Held);
+        assert!(!held.is_finished() && writer.is_connected_to(broken));
+        writer.mirror().give_up(broken.number).expect("given up");
+        held.join().expect("no panic").expect("written");
+        writer.write(CHUNKS[1], 3);
+        assert_eq!(CHUNKS.map(|at| writer.read(at)), [2, 3, 0]);
+        assert_eq!(sound.has(), [2, 3, 0]);
+    }
+}
+
+#[test]
+fn silence_is_noticed_without_a_write_and_an_abandoned_volume_can_be_closed() {
+    let [a, b] = machines(false);
+    a.open(&[&b]);
+    let folder = a.mirror().mount(&[]).expect("mounted");
+    run("ip", &["link", "set", "lo", "down"]);
+    a.sees(&b, LegState::Held);
+    let held = thread::spawn(move || File::create(folder.join("late"))?.sync_all());
+    a.mirror().abandon().expect("abandoned");
+    assert!(held.join().expect("no panic").is_err());
+    a.mirror().close().expect("closed");
+    assert!(a.disks.open_mirrors().is_empty());
+    a.disks.erase(&a.volume).expect("erased");
+    assert!(matches!(b.disks.erase(&b.volume), Err(DiskError::InUse(_))));
+}
+
+#[test]
+fn a_file_system_grows_is_copied_and_moves_while_it_is_mounted() {
+    let [a, b, c] = machines(false);
+    a.open(&[&b]);
+    let folder = a.mirror().mount(&[]).expect("mounted");
+    let size = || rustix::fs::statvfs(&folder).map(|it| it.f_blocks * it.f_frsize).expect("a size");
+    fs::write(folder.join("word"), "before").expect("written");
+
+    let larger = BYTES + 16 * MIB;
+    a.disks.grow(&a.volume, larger).expect("grown");
+    assert!(a.mirror().grow(larger).is_err() && size() < BYTES);
+    for other in [&b, &c] {
+        other.disks.grow(&other.volume, larger).expect("grown");
+    }
+    let end = Instant::now() + LIMIT;
+    while let Err(error) = a.mirror().grow(larger) {
+        assert!(Instant::now() < end, "{error:?}");
+    }
+    assert!(size() > BYTES);
+
+    let snapshot =
+        Order { name: "snapshot", snapshot: true, source: &b.volume, ..Order::default() };
+    assert!(matches!(b.disks.make(&snapshot), Err(DiskError::InUse(_))));
+    a.mirror().freeze().expect("frozen");
+    a.mirror().give_up(b.number).expect("given up");
+    a.mirror().thaw().expect("thawed");
+    fs::write(folder.join("word"), "after").expect("written");
+    b.mirror().fence().expect("fenced");
+    assert_eq!(b.disks.make(&snapshot).expect("a snapshot"), larger);
+    a.take_in(&b, Resync::Partial);
+
+    while let Err(error) = a.mirror().set_width(3) {
+        assert!(Instant::now() < end, "{error:?}");
+    }
+    a.take_in(&c, Resync::Whole);
+    a.mirror().give_up(a.number).expect("given up");
+    a.mirror().set_width(2).expect("narrower");
+    a.mirror().close().expect("closed");
+    c.open(&[&b]);
+    let word = |folder: PathBuf| fs::read_to_string(folder.join("word")).expect("read");
+    assert_eq!(word(c.mirror().mount(&[]).expect("mounted")), "after");
+
+    b.disks
+        .make(&Order { name: "restored", copy: true, source: "snapshot", ..Order::default() })
+        .expect("restored");
+    let restored = b.disks.mirror("restored").expect("a name");
+    restored.open(0, 2).expect("open");
+    assert_eq!(word(restored.mount(&[]).expect("mounted")), "before");
+    restored.close().expect("closed");
+}

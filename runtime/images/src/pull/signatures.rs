@@ -1,0 +1,147 @@
+//! Finds a signature of an image at the place that has the image, before anything else of it is fetched.
+//!
+//! Where cosign puts them: under the tag `sha256-….sig`; or in bundles that refer to the image, which a registry lists itself or, if it
+//! cannot, under the tag `sha256-…`. Nothing here is believed: a signature counts by its key alone.
+
+use serde_json::Value;
+
+use super::{MANIFEST_BYTES_MAX, Pull, PullError};
+use crate::manifest::ACCEPT;
+use crate::reference::Digest;
+use crate::registry::{Endpoint, RegistryError};
+use crate::signature::{Form, Signature, SignatureRule, rule_for};
+
+/// Of one image, in either form; whoever may push can add any number.
+const LOOKED_AT_MAX: usize = 32;
+/// A bundle with its proofs has some 10 kB.
+const SIGNATURE_BYTES_MAX: usize = 256 << 10;
+const SIMPLE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
+/// Its version follows.
+const BUNDLE: &str = "application/vnd.dev.sigstore.bundle";
+
+/// One search.
+struct Search<'a> {
+    pull: &'a Pull<'a>,
+    endpoint: &'a Endpoint,
+    rule: &'a SignatureRule,
+    image: &'a Digest,
+    /// How many signatures it has seen that do not count.
+    others: usize,
+}
+
+impl Pull<'_> {
+    /// Makes sure that the store has the signature that this image needs, if it needs one.
+    pub(super) async fn signed(
+        &self,
+        endpoint: &Endpoint,
+        image: &Digest,
+    ) -> Result<(), PullError> {
+        let Some(rule) = rule_for(&self.config.signatures, self.reference) else { return Ok(()) };
+        if self.store.is_signed(image, rule) {
+            return Ok(());
+        }
+        let mut search = Search { pull: self, endpoint, rule, image, others: 0 };
+        let found = match search.under_tag().await? {
+            Some(found) => Some(found),
+            None => search.in_bundles().await?,
+        };
+        let found = found.ok_or_else(|| PullError::Unsigned {
+            reference: self.reference.to_string(),
+            digest: image.clone(),
+            rule: rule.images.clone(),
+            others: search.others,
+        })?;
+        self.store.add_signature(image, found).map_err(|source| self.disk(source))
+    }
+}
+
+impl Search<'_> {
+    async fn under_tag(&mut self) -> Result<Option<Signature>, PullError> {
+        let manifest = self.manifest(&format!("sha256-{}.sig", self.image.hex())).await?;
+        // The newest are the last.
+        for layer in entries(&manifest, "layers").rev().take(LOOKED_AT_MAX) {
+            let Some(signature) = layer["annotations"][SIMPLE_ANNOTATION].as_str() else {
+                continue;
+            };
+            let Ok(payload) = String::from_utf8(self.blob(layer).await?) else { continue };
+            let found = Signature { form: Form::Simple, payload, signature: signature.to_owned() };
+            if self.counts(&found) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn in_bundles(&mut self) -> Result<Option<Signature>, PullError> {
+        let (repository, image) = (self.pull.reference.repository(), self.image);
+        // Registries that cannot list them say so in many ways.
+        let listed = self.endpoint.referrers(repository, image.as_str(), MANIFEST_BYTES_MAX).await;
+        let mut index: Value = listed.map(|bytes| json(&bytes)).unwrap_or_default();
+        if entries(&index, "manifests").next().is_none() {
+            index = self.manifest(&format!("sha256-{}", image.hex())).await?;
+        }
+        // Not all of them tell the type, so the others are looked at, too.
+        let mut referrers: Vec<&Value> = entries(&index, "manifests").collect();
+        referrers.sort_by_key(|referrer| !is_bundle(&referrer["artifactType"]));
+        for referrer in referrers.into_iter().take(LOOKED_AT_MAX) {
+            let Some(digest) = digest(referrer) else { continue };
+            let manifest = self.manifest(digest.as_str()).await?;
+            let layer = entries(&manifest, "layers").find(|layer| is_bundle(&layer["mediaType"]));
+            let Some(layer) = layer else { continue };
+            let found = Signature::in_bundle(&self.blob(layer).await?);
+            if let Some(found) = found.filter(|found| self.counts(found)) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    fn counts(&mut self, found: &Signature) -> bool {
+        let counts = self.rule.accepts(found, self.image);
+        self.others += usize::from(!counts);
+        counts
+    }
+
+    /// Null if it is not there.
+    async fn manifest(&self, selector: &str) -> Result<Value, PullError> {
+        let repository = self.pull.reference.repository();
+        let fetch = || self.endpoint.manifest(repository, selector, ACCEPT, MANIFEST_BYTES_MAX);
+        Ok(json(&or_empty(self.pull.patiently(fetch).await)?))
+    }
+
+    /// Empty if it is not there, or too large for a signature.
+    async fn blob(&self, layer: &Value) -> Result<Vec<u8>, PullError> {
+        let fits = layer["size"].as_u64().is_some_and(|size| size <= SIGNATURE_BYTES_MAX as u64);
+        let Some(digest) = digest(layer).filter(|_| fits) else { return Ok(Vec::new()) };
+        let repository = self.pull.reference.repository();
+        let fetch = || self.endpoint.blob(repository, digest.as_str(), SIGNATURE_BYTES_MAX);
+        or_empty(self.pull.patiently(fetch).await)
+    }
+}
+
+fn or_empty(fetched: Result<bytes::Bytes, PullError>) -> Result<Vec<u8>, PullError> {
+    match fetched {
+        Err(PullError::Registry { places, .. })
+            if matches!(places.as_slice(), [RegistryError::NotFound { .. }]) =>
+        {
+            Ok(Vec::new())
+        }
+        fetched => fetched.map(Vec::from),
+    }
+}
+
+fn json(bytes: &[u8]) -> Value {
+    serde_json::from_slice(bytes).unwrap_or_default()
+}
+
+fn entries<'a>(document: &'a Value, field: &str) -> std::slice::Iter<'a, Value> {
+    document[field].as_array().map(Vec::as_slice).unwrap_or_default().iter()
+}
+
+fn digest(descriptor: &Value) -> Option<Digest> {
+    descriptor["digest"].as_str()?.parse().ok()
+}
+
+fn is_bundle(kind: &Value) -> bool {
+    kind.as_str().is_some_and(|kind| kind.starts_with(BUNDLE))
+}
