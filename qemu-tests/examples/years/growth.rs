@@ -47,7 +47,7 @@ fn story() -> anyhow::Result<()> {
         let address = |pod: &str| rig.field("default", &format!("pod/{pod}"), ".status.podIP");
         let (from, to) = (address(client)?, address(server)?);
         rig.strict_shell("default", server, MIRROR)?;
-        let ask = format!("wget -q -T 5 -O - http://{to}:8080/cgi-bin/who");
+        let ask = format!("timeout 10 wget -qO- http://{to}:8080/cgi-bin/who");
         let seen = rig.until(&format!("{client} to reach {server}"), |rig| {
             rig.strict_shell("default", client, &ask).map(Some)
         })?;
