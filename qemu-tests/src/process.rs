@@ -85,6 +85,14 @@ impl Child {
         }
     }
 
+    /// Sends it a signal.
+    ///
+    /// # Errors
+    /// It has ended.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(rustix::process::pidfd_send_signal(&self.pidfd, signal)?)
+    }
+
     /// Kills the process at once, as a power cut would, and reaps it.
     ///
     /// # Errors

@@ -21,6 +21,7 @@ mod frozen;
 mod harm;
 mod machines;
 mod pods;
+mod power;
 mod replicated;
 mod visitor;
 mod voters;

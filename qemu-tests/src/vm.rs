@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use podium_switch::{MacAddress, PortConfig};
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::accelerator::Accelerator;
@@ -349,7 +350,13 @@ impl Vm {
         Ok(true)
     }
 
-    /// Stops the machine's processors; the world goes on without it.
+    /// Stops QEMU itself in whatever it is doing, or lets it go on.
+    pub(crate) fn halt(&self, is_halted: bool) -> anyhow::Result<()> {
+        let Some(running) = &self.running else { bail!("{} is off", self.name()) };
+        Ok(running.process.signal(if is_halted { Signal::STOP } else { Signal::CONT })?)
+    }
+
+    /// Stops the machine's processors; the world goes on without it. QEMU flushes its disks then: a cut behind this loses nothing.
     ///
     /// # Errors
     /// The machine is off, or QEMU does not answer.

@@ -98,6 +98,12 @@ impl WriteLog {
         before.iter().rposition(Entry::is_flush).unwrap_or(0)..before.len()
     }
 
+    /// Whether a cut at its end could lose anything.
+    pub(crate) fn has_unflushed(&self) -> bool {
+        let last = &self.entries[self.unflushed(self.entries.len())];
+        last.iter().any(|it| it.sectors > 0 && !it.is_forced())
+    }
+
     /// Does again what an entry did, to its first `sectors`.
     ///
     /// # Errors

@@ -79,28 +79,18 @@ impl Database {
         Ok(())
     }
 
-    /// Cuts the power of these machines at once, as nearly as a host can.
+    /// Cuts the power of these machines at once, and the writer's connections to them.
     ///
     /// # Errors
-    /// One is off, or its disk cannot be made.
+    /// As of [`Rig::cut_power_amid_writes`].
     pub fn cut_power(
         &self,
         rig: &mut Rig,
         machines: &[u16],
         chance: &mut Chance,
     ) -> anyhow::Result<()> {
-        for machine in machines {
-            rig.cluster.machine(*machine).pause()?;
-        }
-        for machine in machines.iter().copied() {
-            let vm = rig.cluster.machine(machine);
-            if vm.options().volatile_cache {
-                println!("{}: {:?}", machine_name(machine), vm.cut_power_and_cache(chance)?);
-            } else {
-                vm.cut_power()?;
-            }
-            self.hang_up(machine);
-        }
+        rig.cut_power_amid_writes(machines, chance)?;
+        machines.iter().for_each(|it| self.hang_up(*it));
         Ok(())
     }
 }

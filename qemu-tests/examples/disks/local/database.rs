@@ -135,12 +135,7 @@ fn restart(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn cut_power(rig: &mut Rig) -> anyhow::Result<()> {
     let mut chance = Chance::new(rig.cluster.seed());
-    for machine in rig.cluster.machines() {
-        machine.pause()?;
-    }
-    for machine in rig.cluster.machines() {
-        println!("{:?}", machine.cut_power_and_cache(&mut chance)?);
-    }
+    rig.cut_power_amid_writes(&[0, 1], &mut chance)?;
     rig.cluster.power_on()?;
     rig.wait_ready()
 }

@@ -1,0 +1,42 @@
+//! Power cuts that meet a disk at the worst moment.
+
+use super::Rig;
+use crate::links::machine_name;
+use crate::volatile::Chance;
+
+impl Rig {
+    /// Cuts the power of these machines at once. If their disks have volatile caches, it waits for a moment in which one of them holds
+    /// a write, so somebody has to be writing; `chance` decides what becomes of it, and that is printed.
+    ///
+    /// # Errors
+    /// One is off, no cache ever holds anything, or a disk cannot be made.
+    pub fn cut_power_amid_writes(
+        &mut self,
+        machines: &[u16],
+        chance: &mut Chance,
+    ) -> anyhow::Result<()> {
+        self.until("a write that is not flushed", |rig| {
+            rig.halt(machines, true)?;
+            for machine in machines {
+                let vm = rig.cluster.machine(*machine);
+                if !vm.options().volatile_cache || vm.writes()?.has_unflushed() {
+                    return Ok(Some(()));
+                }
+            }
+            rig.halt(machines, false).map(|()| None)
+        })?;
+        for machine in machines.iter().copied() {
+            let vm = self.cluster.machine(machine);
+            if vm.options().volatile_cache {
+                println!("{}: {:?}", machine_name(machine), vm.cut_power_and_cache(chance)?);
+            } else {
+                vm.cut_power()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn halt(&mut self, machines: &[u16], is_halted: bool) -> anyhow::Result<()> {
+        machines.iter().try_for_each(|it| self.cluster.machine(*it).halt(is_halted))
+    }
+}
