@@ -65,6 +65,8 @@ impl Parts {
         let store = Arc::clone(&voter.store);
         tokio::spawn(async move {
             let mut was_failing = false;
+            // What an earlier program has noted is there from the start.
+            findings.mark_changed();
             while findings.changed().await.is_ok() {
                 let is_it = |it: &&Finding| it.condition == failing::CONDITION;
                 let finding = findings.borrow().iter().find(is_it).cloned();

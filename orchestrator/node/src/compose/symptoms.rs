@@ -2,12 +2,14 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use podium_agent::Agent;
 use podium_init::protocol::StateStatus;
 use tokio::sync::watch;
 
 use super::{Parts, STATE};
+use crate::symptoms::failing::{self, Suspicion};
 use crate::symptoms::{Finding, Neighbours, Symptoms};
 
 impl Parts {
@@ -37,7 +39,10 @@ impl Parts {
             agent,
             store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
         };
-        let (found, findings) = watch::channel(Vec::new());
+        // From the first report on: a machine that seemed well for a moment could be given a seat in it.
+        let now = Instant::now();
+        let noted = Suspicion::open(failing::NOTE.into(), now).see(None, now);
+        let (found, findings) = watch::channel(Vec::from_iter(noted));
         let limit = symptoms.neighbours.limit();
         self.step_back_when_failing(findings.clone());
         tokio::spawn(symptoms.run(found));
