@@ -6,8 +6,11 @@ use std::time::{Duration, Instant};
 
 use super::wire::Connection;
 
-/// Between two transactions, so that emulated machines have time for their heartbeats.
-const PACE: Duration = Duration::from_millis(30);
+/// A pause behind each transaction is so many times as long as that took, so that an emulated machine has time for heartbeats and
+/// resyncs however busy its host is…
+const REST: u32 = 3;
+/// …but one that has hung is no measure.
+const REST_MAX: Duration = Duration::from_secs(1);
 /// Between two attempts to connect: a server that recovers starts a process for each.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -114,7 +117,7 @@ impl Shared {
                 .query(&format!("insert into entries values ({number}, repeat('x', 500))"))?;
             let answered = Instant::now();
             self.lock().acknowledged.push(Acknowledged { number, machine, sent, answered });
-            std::thread::park_timeout(PACE);
+            std::thread::park_timeout(REST_MAX.min((answered - sent) * REST));
         }
         Ok(())
     }

@@ -17,6 +17,18 @@ pub struct Replicated {
     pub told: Value,
 }
 
+impl Replicated {
+    /// How many bytes its copies are told to lack; all, while that is not known, and none only if it is whole.
+    fn lacks(&self) -> u64 {
+        let behind = || items(&self.told["copies"]).filter(|it| it["state"] != "InSync");
+        if self.told["state"] == "Protected" && behind().next().is_none() {
+            return 0;
+        }
+        let each = behind().map(|it| it["behindBytes"].as_u64());
+        each.sum::<Option<u64>>().filter(|it| *it > 0).unwrap_or(u64::MAX)
+    }
+}
+
 impl Rig {
     /// Runs `podium volumes` with these further words, at whichever machine answers.
     ///
@@ -59,11 +71,17 @@ impl Rig {
     /// Waits until it has as many copies in sync as its class wants, on machines that are there, and no others.
     ///
     /// # Errors
-    /// As of [`Self::wait_for_volume`].
+    /// For [`super::PATIENCE`] no copy gets on. How long all of it takes is the host's matter.
     pub fn wait_for_copies(&mut self, claim: &str) -> anyhow::Result<Replicated> {
-        self.wait_for_volume(claim, "all copies to be in sync", |it| {
-            it.told["state"] == "Protected" && items(&it.told["copies"]).count() == it.in_sync.len()
-        })
+        let mut least = u64::MAX;
+        loop {
+            let what = format!("the copies, which have lacked {least} bytes at best, to get on");
+            let volume = self.wait_for_volume(claim, &what, |it| it.lacks() < least)?;
+            least = volume.lacks();
+            if least == 0 {
+                return Ok(volume);
+            }
+        }
     }
 
     /// Waits until all machines answer, and pods may come to each: one that has returned is on probation for a while.
