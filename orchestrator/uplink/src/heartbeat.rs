@@ -16,20 +16,21 @@
 //! A node that no voter answers is cut off. It keeps its pods running, because they may still serve those who reach them, and
 //! says so on its console; the others take them out of their Services and start replacements.
 
+mod inbox;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::BoxStream;
 use jiff::{SignedDuration, Timestamp};
 use podium_api::seams::{Beats, Clock};
 use podium_control::health::{Beat, Hearing, Timings};
 use podium_peer::frame::{self, FrameError};
 use serde::{Deserialize, Serialize};
 use tokio::io::split;
-use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -37,6 +38,7 @@ use crate::directory::Directory;
 use crate::trunk::Purpose;
 use crate::way::{Session, Way};
 use crate::withdrawal::{Progress, Standing};
+use inbox::Inbox;
 
 /// A worker's beat names the voters that it hears; one that has been a voter's may name more for a while.
 const FRAME_BYTES: usize = 256 * 1024;
@@ -46,13 +48,6 @@ const VOTER_FRAME_BYTES: usize = 4 * 1024 * 1024;
 const BEATING_MAX: usize = 3000;
 /// But of three they send one. Then a hiccup of 2 s is still no silence, nor one for which a node gives its addresses up.
 const BEATS_APART_MAX: u32 = 3;
-/// Beats are gathered for this long before the leader is woken for them: to wake it costs as much as ten beats, and a silence is
-/// more than a hundred times as long.
-const GATHERING: Duration = Duration::from_millis(20);
-/// Among fewer machines than this, it is woken for each: that takes a few hundredths of a core at most.
-const GATHERING_FROM: u32 = 500;
-/// Beats that the leader's loop has not taken yet. Those that it is too slow for are lost, and the next ones say the same.
-const WAITING_MAX: usize = 8192;
 
 /// Of how many beats a worker sends one, in a cluster of so many machines. Where that is more than one, how far its service table is
 /// goes with them, and not by itself.
@@ -117,7 +112,8 @@ pub struct Board {
     timings: Timings,
     clock: Arc<dyn Clock>,
     hearing: Mutex<Hearing>,
-    beats: broadcast::Sender<Beat>,
+    /// There is none while this member does not lead.
+    inbox: Mutex<Weak<Inbox>>,
     progress: Arc<Progress>,
 }
 
@@ -130,8 +126,8 @@ impl Board {
         progress: Arc<Progress>,
     ) -> Arc<Self> {
         let hearing = Mutex::new(Hearing::new(timings));
-        let beats = broadcast::Sender::new(WAITING_MAX);
-        Arc::new(Self { name: name.to_owned(), timings, clock, hearing, beats, progress })
+        let inbox = Mutex::default();
+        Arc::new(Self { name: name.to_owned(), timings, clock, hearing, inbox, progress })
     }
 
     /// The node's name.
@@ -144,32 +140,11 @@ impl Board {
         self.timings
     }
 
-    /// The beats that come from now on.
-    pub fn subscribe(&self) -> broadcast::Receiver<Beat> {
-        self.beats.subscribe()
-    }
-
-    /// The same for a leader, which is not woken for each of thousands. Those that it is too slow for are left out: the next say the same.
+    /// The beats that come from now on, for the leader: of a node's that it is too slow for, the last. Who has asked before gets no more.
     pub fn told(&self) -> BoxStream<'static, Beat> {
-        let next = |(mut beats, progress): (broadcast::Receiver<Beat>, Arc<Progress>)| async move {
-            loop {
-                match beats.try_recv() {
-                    Ok(beat) => return Some((beat, (beats, progress))),
-                    Err(TryRecvError::Lagged(_)) => continue,
-                    Err(TryRecvError::Closed) => return None,
-                    Err(TryRecvError::Empty) => {}
-                }
-                if progress.machines() >= GATHERING_FROM {
-                    sleep(GATHERING).await;
-                }
-                match beats.recv().await {
-                    Ok(beat) => return Some((beat, (beats, progress))),
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return None,
-                }
-            }
-        };
-        stream::unfold((self.subscribe(), Arc::clone(&self.progress)), next).boxed()
+        let inbox = Arc::new(Inbox::default());
+        *self.inbox() = Arc::downgrade(&inbox);
+        inbox.empty(Arc::clone(&self.progress))
     }
 
     /// For how long a node has not been heard; for ever, if it never was.
@@ -185,6 +160,10 @@ impl Board {
         self.hearing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn inbox(&self) -> MutexGuard<'_, Weak<Inbox>> {
+        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn now(&self) -> Duration {
         self.clock.now().monotonic
     }
@@ -196,8 +175,9 @@ impl Board {
 
     fn heard(&self, beat: Beat) {
         self.hear(&beat.from);
-        // Nobody listens while this member does not lead.
-        let _ = self.beats.send(beat);
+        if let Some(inbox) = self.inbox().upgrade() {
+            inbox.put(beat);
+        }
     }
 
     fn beat(&self, ready: bool) -> Beat {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures::{FutureExt as _, StreamExt as _};
 use podium_api::seams::SystemClock;
 use podium_store::{HistoryLimits, MemberId, Mirror, MirrorChange, Record, Revision};
 use podium_types::ObjectKey;
@@ -114,23 +115,15 @@ fn room() -> Room {
     room
 }
 
-async fn until(beats: &mut broadcast::Receiver<Beat>, what: impl Fn(&Beat) -> bool) -> Beat {
-    let found = async {
-        loop {
-            match beats.recv().await {
-                Ok(beat) if what(&beat) => return beat,
-                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
-                Err(error) => panic!("{error}"),
-            }
-        }
-    };
-    timeout(DEADLINE, found).await.expect("such a beat in time")
+async fn until(beats: &mut BoxStream<'static, Beat>, what: impl Fn(&Beat) -> bool) -> Beat {
+    let mut such = beats.filter(|beat| std::future::ready(what(beat)));
+    timeout(DEADLINE, such.next()).await.expect("such a beat in time").expect("beats have no end")
 }
 
 #[tokio::test]
 async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
     let room = room();
-    let mut beats = room.boards["n1"].subscribe();
+    let mut beats = room.boards["n1"].told();
     let hears = |beat: &Beat, of: &str| beat.hears.contains_key(of);
     until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n1") && hears(beat, "n3")).await;
     let beat = until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n3")).await;
@@ -141,7 +134,7 @@ async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
         }
     };
     timeout(DEADLINE, says).await.expect("n3 hears the answers of n2");
-    let mut beats = room.boards["n1"].subscribe();
+    let mut beats = room.boards["n1"].told();
     // The first of them may have been made before.
     for _ in 0..3 {
         let beat = until(&mut beats, |beat| beat.from == "n3").await;
@@ -155,7 +148,7 @@ async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
 #[tokio::test]
 async fn node_that_was_cut_off_says_so_and_is_heard_again_when_the_cut_is_mended() {
     let mut room = room();
-    let mut beats = room.boards["n1"].subscribe();
+    let mut beats = room.boards["n1"].told();
     until(&mut beats, |beat| beat.from == "n3").await;
     room.cuts["n3"].store(true, Ordering::Relaxed);
     let told = room.cut_off.get_mut("n3").expect("n3");
@@ -170,6 +163,19 @@ async fn node_that_was_cut_off_says_so_and_is_heard_again_when_the_cut_is_mended
     let told = room.cut_off.get_mut("n3").expect("n3");
     let _ =
         timeout(DEADLINE, told.wait_for(Option::is_none)).await.expect("in time").expect("told");
+}
+
+#[tokio::test]
+async fn a_busy_leader_misses_no_node_and_hears_the_last_of_each() {
+    const NODES: usize = 20_000;
+    let board = Board::new("n1", timings(), Arc::new(SystemClock::default()), progress("n1"));
+    let mut beats = board.told();
+    for (ready, node) in [false, true].into_iter().flat_map(|it| (0..NODES).map(move |n| (it, n))) {
+        board.heard(Beat { from: format!("w{node}"), ready, hears: BTreeMap::new() });
+    }
+    let waiting = std::iter::from_fn(|| beats.next().now_or_never()?);
+    let (ready, not): (Vec<Beat>, Vec<Beat>) = waiting.partition(|beat| beat.ready);
+    assert_eq!((ready.len(), not.len()), (NODES, 0));
 }
 
 #[tokio::test]
@@ -234,7 +240,7 @@ async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
     programmed("n1", 7);
     programmed("n3", 8);
     // What n3 says of its table comes before the last of these beats.
-    let mut beats = room.boards["n1"].subscribe();
+    let mut beats = room.boards["n1"].told();
     for _ in 0..3 {
         until(&mut beats, |beat| beat.from == "n3").await;
     }
