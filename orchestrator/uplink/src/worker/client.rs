@@ -1,4 +1,7 @@
 //! The API as a node without one uses it: calls to a voter.
+//!
+//! A node whose voter has had no time for a call makes one call at a time, in their order, until none waits any more. So a voter that
+//! is behind has one call of each node before it, not one of each pod: it would do little else than refuse those, and hear them again.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -8,7 +11,7 @@ use podium_types::ObjectKey;
 use podium_types::Step;
 use serde_json::Value;
 
-use super::wire::{Answer, Ask, FRAME_BYTES, PATIENCE};
+use super::wire::{Answer, Ask, BUSY, FRAME_BYTES, PATIENCE};
 use super::{Dial, Session};
 use podium_api::client::{Client, Refusal};
 
@@ -22,17 +25,30 @@ pub const NO_VOTER: &str = "NoVoter";
 pub struct Remote {
     dial: Arc<dyn Dial>,
     idle: Mutex<Vec<Box<dyn Session>>>,
+    /// Each call that stands in this line holds it.
+    line: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Remote {
     /// Calls whichever voter `dial` finds.
     pub fn new(dial: Arc<dyn Dial>) -> Self {
-        Self { dial, idle: Mutex::new(Vec::new()) }
+        Self { dial, idle: Mutex::default(), line: Arc::default() }
+    }
+
+    async fn ask(&self, ask: &Ask) -> Result<Answer, Refusal> {
+        if Arc::strong_count(&self.line) == 1 {
+            match self.ask_now(ask).await? {
+                Answer::Refused { message, .. } if message == BUSY => {}
+                answer => return Ok(answer),
+            }
+        }
+        let _first = Arc::clone(&self.line).lock_owned().await;
+        self.ask_now(ask).await
     }
 
     /// A call may have been made although its answer was lost; what nodes call carries a revision or a uid, so that
     /// making it again is refused or changes nothing.
-    async fn ask(&self, ask: &Ask) -> Result<Answer, Refusal> {
+    async fn ask_now(&self, ask: &Ask) -> Result<Answer, Refusal> {
         while let Some(mut session) = self.pop() {
             // The voter may have gone while the session was idle: then another is opened.
             if let Ok(answer) = converse(&mut session, ask).await {

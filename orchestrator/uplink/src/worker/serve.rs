@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::tell::tell;
 use super::turns::Turns;
-use super::wire::{Answer, Ask, FRAME_BYTES, PATIENCE, known_part};
+use super::wire::{Answer, Ask, BUSY, FRAME_BYTES, PATIENCE, known_part};
 use podium_api::calls;
 
 /// Calls of nodes that are under way at once: two commits of the store, so that users' writes wait for no more than that.
@@ -128,7 +128,7 @@ async fn answer_in_turn(ask: Ask, desk: &NodeService, visitor: &Visitor) -> Answ
         Err(_) => Answer::Refused {
             code: 429,
             reason: "TooManyRequests".to_owned(),
-            message: "this voter is busy with earlier calls of nodes".to_owned(),
+            message: BUSY.to_owned(),
         },
     }
 }

@@ -24,6 +24,9 @@ use podium_api::client::Refusal;
 /// The largest value of the store (1.5 MiB) and what belongs to it; a share comes in parts of this size at most.
 pub const FRAME_BYTES: usize = 4 * 1024 * 1024;
 
+/// The message of a refusal by a voter that has had no time for a call. Nodes know it by these words.
+pub(super) const BUSY: &str = "this voter is busy with earlier calls of nodes";
+
 /// From the node. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {

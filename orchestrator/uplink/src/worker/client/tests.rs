@@ -11,7 +11,7 @@ use podium_types::{GroupResource, object};
 use serde_json::json;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -306,4 +306,48 @@ async fn a_worker_on_a_trunk_holds_digests_and_one_of_the_version_before_the_who
         following.abort();
     }
     assert_eq!(Remote::new(lanes).lenders("web:1").await, ["n2"]);
+}
+
+/// A voter whose part the test plays: it gets each call, and the way to answer it.
+struct Played(mpsc::UnboundedSender<oneshot::Sender<Answer>>);
+
+impl Dial for Played {
+    fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
+        let ((here, mut there), calls) = (tokio::io::duplex(1024), self.0.clone());
+        tokio::spawn(async move {
+            while frame::hear::<Ask>(&mut there, FRAME_BYTES, LIMIT).await.is_ok() {
+                let (answer, answered) = oneshot::channel();
+                calls.send(answer).expect("the test goes on");
+                frame::say(&mut there, &answered.await.expect("an answer"), LIMIT)
+                    .await
+                    .expect("said");
+            }
+        });
+        Box::pin(async { Ok(Box::new(here) as Box<dyn Session>) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_voter_is_busy_makes_one_call_at_a_time_until_none_waits() {
+    let (played, mut calls) = mpsc::unbounded_channel();
+    let (remote, key) = (Remote::new(Arc::new(Played(played))), ObjectKey::of_namespace("a"));
+    let three = || futures::future::try_join_all([0; 3].map(|_| remote.get(&key)));
+    let busy = || Answer::Refused { code: 429, reason: String::new(), message: BUSY.to_owned() };
+    // The clock is paused: it moves when nothing else does.
+    let mut answer_all = async |is_busy: bool| {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let waiting: Vec<_> = std::iter::from_fn(|| calls.try_recv().ok()).collect();
+        let answer = || if is_busy { busy() } else { Answer::Object(None) };
+        waiting.into_iter().filter_map(|call| call.send(answer()).ok()).count()
+    };
+    for (rounds, expected) in
+        [(&[true, false, false, false][..], &[3, 1, 1, 1][..]), (&[false], &[3])]
+    {
+        let voter = async {
+            for (is_busy, expected) in rounds.iter().zip(expected) {
+                assert_eq!(answer_all(*is_busy).await, *expected);
+            }
+        };
+        assert_eq!(tokio::join!(three(), voter).0.expect("answers").len(), 3);
+    }
 }
