@@ -1,14 +1,16 @@
-//! What `replicated` costs beside `local` on the same machine: an fsync, a stream of bytes, and a volume that nobody writes to.
+//! What `replicated` costs beside `local` and DRBD on the same machines: an fsync, a stream of bytes, and a volume that nobody writes to.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::links::machine_name;
-use podium_qemu_tests::scenario::{Rig, client_on, frozen};
+use podium_qemu_tests::scenario::{Rig, blank, client_on};
 
-use crate::{claim, pod};
+use crate::{claim, drbd, pod};
 
 const MIB: u32 = 32;
+const SIZE: &str = "128Mi";
 const SYNCS: u32 = 100;
 /// So many make what one costs stand out from what a machine does anyway.
 const IDLE: [&str; 8] = ["v0", "v1", "v2", "v3", "v4", "v5", "v6", "v7"];
@@ -23,7 +25,11 @@ cut -d ' ' -f 1 /proc/uptime
 ";
 
 pub(crate) fn story() -> anyhow::Result<()> {
-    let mut rig = Rig::thaw(&frozen("replicated-figures")?, 3)?;
+    let mut options =
+        ClusterOptions { machines: 3, image: drbd::image()?, ..blank("replicated-figures")? };
+    options.adjust =
+        |config| config.machine.get_or_insert_default().modules.push(drbd::MODULE.to_owned());
+    let mut rig = Rig::boot(&options)?;
     measure(&mut rig).with_context(|| rig.cluster.consoles())
 }
 
@@ -32,24 +38,15 @@ fn measure(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["cordon", &machine_name(2)])?;
     let here = format!("nodeSelector: {{kubernetes.io/hostname: {}}},", machine_name(0));
     let classes = ["local", "replicated"];
-    let claims: String = classes.iter().map(|it| claim(it, it, "128Mi", "")).collect();
+    let claims: String = classes.iter().map(|it| claim(it, it, SIZE, "")).collect();
     let probe = client_on("probe", &machine_name(1));
     rig.apply(&format!("{probe}{claims}{}", pod("bench", &classes, &here)))?;
     rig.wait_for_pods("default", &["bench", "probe"])?;
     rig.wait_for_copies("replicated")?;
-    for class in classes {
-        let file = format!("/{class}/file");
-        let writes =
-            seconds(rig, &format!("dd if=/dev/zero of={file} bs=1M count={MIB} conv=fsync"))?;
-        let reads = seconds(rig, &format!("dd if={file} of=/dev/null bs=1M iflag=direct"))?;
-        let each = |how| {
-            let one = format!("dd if=/dev/zero of={file} bs=4k count=1 conv={how}");
-            seconds(rig, &format!("for n in `seq {SYNCS}`; do {one}; done"))
-        };
-        let fsync = (each("notrunc,fsync")? - each("notrunc")?) * 1e3 / f64::from(SYNCS);
-        let [writes, reads] = [writes, reads].map(|it| f64::from(MIB) / it);
-        println!("{class}: fsync {fsync:.1} ms, writes {writes:.1} MiB/s, reads {reads:.1} MiB/s");
-    }
+    classes.iter().try_for_each(|class| under_load(rig, "bench", class))?;
+    drbd::start(rig, SIZE)?;
+    under_load(rig, drbd::PRIMARY, drbd::PRIMARY)?;
+    drbd::check_and_stop(rig)?;
     // A pod without volumes stands in for the one with, so that the difference is theirs.
     rig.apply(&pod("empty", &[], &here))?;
     rig.wait_for_pods("default", &["empty"])?;
@@ -68,12 +65,27 @@ fn measure(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Of the volume that a pod has on this folder.
+fn under_load(rig: &Rig, pod: &str, folder: &str) -> anyhow::Result<()> {
+    let (file, time) = (format!("/{folder}/file"), |command: String| seconds(rig, pod, &command));
+    let writes = time(format!("dd if=/dev/zero of={file} bs=1M count={MIB} conv=fsync"))?;
+    let reads = time(format!("dd if={file} of=/dev/null bs=1M iflag=direct"))?;
+    let each = |how| {
+        let one = format!("dd if=/dev/zero of={file} bs=4k count=1 conv={how}");
+        time(format!("for n in `seq {SYNCS}`; do {one}; done"))
+    };
+    let fsync = (each("notrunc,fsync")? - each("notrunc")?) * 1e3 / f64::from(SYNCS);
+    let [writes, reads] = [writes, reads].map(|it| f64::from(MIB) / it);
+    println!("{folder}: fsync {fsync:.1} ms, writes {writes:.1} MiB/s, reads {reads:.1} MiB/s");
+    Ok(())
+}
+
 /// By the machine's own clock.
-fn seconds(rig: &Rig, command: &str) -> anyhow::Result<f64> {
+fn seconds(rig: &Rig, pod: &str, command: &str) -> anyhow::Result<f64> {
     let script = format!(
         "read a x < /proc/uptime; {command} 2>/dev/null; read b x < /proc/uptime; echo $a $b"
     );
-    let said = rig.strict_shell("default", "bench", &script)?;
+    let said = rig.strict_shell("default", pod, &script)?;
     let (began, ended) = said.split_once(' ').context("two times")?;
     Ok(ended.parse::<f64>()? - began.parse::<f64>()?)
 }

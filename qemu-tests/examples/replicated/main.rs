@@ -3,6 +3,7 @@
 //! `make campaign ONLY=replicated` tells the stories, and arguments choose among them. With `--first` and `--cases` it counts losses of a
 //! database's machine instead: `make campaign ONLY=failovers`.
 
+mod drbd;
 mod figures;
 mod life;
 mod losses;
