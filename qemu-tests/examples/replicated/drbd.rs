@@ -56,7 +56,7 @@ pub(crate) fn start(rig: &mut Rig, size: &str) -> anyhow::Result<()> {
     rig.strict_shell("default", PRIMARY, &script).map(drop)
 }
 
-/// That it has had both copies all the time: else it was measured without its network.
+/// That it still has both copies: else it was measured without its network.
 pub(crate) fn check_and_stop(rig: &Rig) -> anyhow::Result<()> {
     let script = format!(
         "grep -q 'Connected .*UpToDate/UpToDate' /proc/drbd; umount /{PRIMARY}; drbdsetup down peer"
