@@ -10,6 +10,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
+use std::time::Instant;
 
 use podium_dataplane::filter::{self, Filter, Reason, Surroundings};
 use podium_dataplane::overlay::OverlayMode;
@@ -281,6 +282,15 @@ impl Lan {
             let (_, from) = far.recv_from(&mut [0]).expect("a packet across the first node");
             far.send_to(&[0], from).expect("send");
             near.recv(&mut [0]).expect("its answer");
+        }
+    }
+
+    /// Gives the stranger one more address, and returns when he is reached by it: the kernel takes one of IPv6 into use later.
+    pub(crate) fn give_stranger(&self, address: IpAddr) {
+        self.stranger.run(|| configure("door", &[Cidr::new(address, 128)]));
+        let began = Instant::now();
+        while !self.passes(&self.stranger, &self.stranger, address, 7) {
+            assert!(began.elapsed() < LIMIT, "{address} is not the stranger's");
         }
     }
 

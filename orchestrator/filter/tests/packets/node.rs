@@ -150,7 +150,7 @@ fn metadata_services_are_for_nodes_and_for_namespaces_that_are_labelled() {
     let mut lan = Lan::new();
     for service in ["169.254.169.254", "fd00:ec2::254"] {
         let service: IpAddr = service.parse().expect("an address");
-        lan.stranger.run(|| configure("door", &[Cidr::new(service, 128)]));
+        lan.give_stranger(service);
         let asks = |lan: &Lan, from, port| {
             connects(lan, from, &lan.stranger, SocketAddr::new(service, port))
         };
