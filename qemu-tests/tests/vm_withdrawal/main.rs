@@ -73,8 +73,19 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 ";
 
-/// More of them: most of what a round costs are the requests that go on while it lasts.
-const MORE: &str = r#"{"spec": {"replicas": 15, "strategy": {"rollingUpdate": {"maxSurge": 15}}}}"#;
+/// More of them: most of what a round costs are the requests that go on while it lasts. They are probed only until they serve, or the
+/// probes would be more than those.
+const MORE: &str = "
+spec:
+  replicas: 24
+  strategy: {rollingUpdate: {maxSurge: 24}}
+  template:
+    spec:
+      containers:
+      - name: web
+        readinessProbe: null
+        startupProbe: {httpGet: {port: 8080}, periodSeconds: 3, timeoutSeconds: 5, failureThreshold: 40}
+";
 
 /// Who is given no time is not waited for, and ends while nodes still send to it.
 const NO_TIME: &str = r#"{"spec": {"template": {"spec": {"terminationGracePeriodSeconds": 0}}}}"#;
@@ -153,7 +164,7 @@ fn pods(rig: &Rig) -> anyhow::Result<BTreeSet<String>> {
 
 fn many_pods_are_replaced(rig: &mut Rig) -> anyhow::Result<()> {
     let wanted: usize = std::env::var(PODS)?.parse().context(PODS)?;
-    rig.kubectl.run(&["patch", "deployment", "web", "--type=merge", "--patch", MORE])?;
+    rig.kubectl.run(&["patch", "deployment", "web", "--patch", MORE])?;
     settle(rig)?;
     let mut seen = pods(rig)?;
     let replicas = seen.len();
