@@ -24,7 +24,7 @@ use writer::Writer;
 
 /// The one pod.
 pub const POD: &str = "db-0";
-/// Its claim.
+/// Its claim. It names no class: three machines give it a replicated volume.
 pub const CLAIM: &str = "data-db-0";
 const PORT: u16 = 5432;
 /// A machine may be silent for ten seconds. Three that have the host for themselves never are.
@@ -62,7 +62,7 @@ spec:
         volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:
   - metadata: {name: data}
-    spec: {storageClassName: replicated, accessModes: [ReadWriteOnce], resources: {requests: {storage: 128Mi}}}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 128Mi}}}
 ";
 
 /// See the module.

@@ -16,6 +16,7 @@
 mod once;
 mod standard;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,8 +134,8 @@ impl Maker {
             Vec::new()
         });
         let documents = match mark {
-            STANDARD => standard::documents(&documents),
-            REPLICATED => standard::replicated(&documents),
+            STANDARD => standard::documents(&documents, self.default_class(&documents).await?),
+            REPLICATED => standard::replicated(&documents, self.default_class(&documents).await?),
             _ => documents,
         };
         let count = documents.len();
@@ -150,6 +151,17 @@ impl Maker {
             tracing::info!(count, "the cluster makes what its config has for it");
         }
         Ok(())
+    }
+
+    /// Which of the standard classes is to be the default, by the voters and the classes that there are now.
+    async fn default_class(&self, config: &[Value]) -> Result<Option<&'static str>, StoreError> {
+        let store = self.pipeline.store();
+        let state = store.read().await?;
+        let prefix = ObjectKey::prefix(&resources::STORAGE_CLASSES, None);
+        let classes: Vec<Value> =
+            state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect();
+        let voters = store.status().membership.voters.last().map_or(0, BTreeSet::len);
+        Ok(standard::default_class(voters, config.iter().chain(&classes)))
     }
 
     /// Tries one; whether nothing is left to do about it.

@@ -5,32 +5,45 @@ use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use podium_types::{object, storage};
 use serde_json::{Value, json};
 
-const CLASS: &str = "local";
+const LOCAL: &str = "local";
+const REPLICATED: &str = "replicated";
+/// With fewer, a replicated volume cannot go on without one of them.
+const VOTERS_TO_REPLICATE: usize = 3;
 
-/// What the config's own manifests have comes first: an object of the same name, and a default class.
-pub(super) fn documents(config: &[Value]) -> Vec<Value> {
-    let [driver, mut class, snapshots] = on_disks(CLASS, LOCAL_DRIVER);
-    if !config.iter().any(|it| it["kind"] == "StorageClass" && storage::is_default(it)) {
-        object::set_annotation(&mut class, storage::DEFAULT_CLASS, Some("true"));
-    }
+/// The class that is to be the default of a cluster with so many voters. None if it has one, or its config has.
+pub(super) fn default_class<'a>(
+    voters: usize,
+    mut objects: impl Iterator<Item = &'a Value>,
+) -> Option<&'static str> {
+    let has_one = objects.any(|it| it["kind"] == "StorageClass" && storage::is_default(it));
+    (!has_one).then_some(if voters >= VOTERS_TO_REPLICATE { REPLICATED } else { LOCAL })
+}
+
+/// What the config's own manifests have comes first.
+pub(super) fn documents(config: &[Value], default: Option<&str>) -> Vec<Value> {
+    let [driver, class, snapshots] = on_disks(LOCAL, LOCAL_DRIVER, default);
     let nfs = csi_driver(NFS_DRIVER, &json!({"attachRequired": false, "fsGroupPolicy": "None"}));
     beside(config, vec![driver, nfs, class, snapshots])
 }
 
 /// The same for the class `replicated`.
-pub(super) fn replicated(config: &[Value]) -> Vec<Value> {
-    beside(config, on_disks("replicated", REPLICATED_DRIVER).into())
+pub(super) fn replicated(config: &[Value], default: Option<&str>) -> Vec<Value> {
+    beside(config, on_disks(REPLICATED, REPLICATED_DRIVER, default).into())
 }
 
 /// A driver whose volumes are files on the machines' disks, its class, and its class of snapshots.
-fn on_disks(class: &str, driver: &str) -> [Value; 3] {
+fn on_disks(class: &str, driver: &str, default: Option<&str>) -> [Value; 3] {
     let spec = json!({"attachRequired": false, "storageCapacity": true, "fsGroupPolicy": "File"});
+    let mut volumes = json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": class},
+        "provisioner": driver, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+    });
+    if default == Some(class) {
+        object::set_annotation(&mut volumes, storage::DEFAULT_CLASS, Some("true"));
+    }
     [
         csi_driver(driver, &spec),
-        json!({
-            "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": class},
-            "provisioner": driver, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
-        }),
+        volumes,
         json!({
             "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshotClass",
             "metadata": {"name": class, "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}},
@@ -57,14 +70,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn three_voters_replicate_by_default_and_a_cluster_that_grows_keeps_its_class() {
+        let defaults = |first: usize, then: usize| {
+            let mut made = documents(&[], default_class(first, [].iter()));
+            made.extend(replicated(&[], default_class(then, made.iter())));
+            let defaults = made.iter().filter(|it| storage::is_default(it));
+            defaults.map(|it| object::name(it).to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(defaults(2, 2), [LOCAL]);
+        assert_eq!(defaults(3, 3), [REPLICATED]);
+        assert_eq!(defaults(1, 3), [LOCAL]);
+    }
+
+    #[test]
     fn the_config_has_the_last_word() {
-        assert_eq!(documents(&[]).iter().filter(|it| storage::is_default(it)).count(), 1);
         let metadata = json!({"name": "fast", "annotations": {storage::DEFAULT_CLASS: "true"}});
-        let beside = documents(&[json!({"kind": "StorageClass", "metadata": metadata})]);
+        let fast = json!({"kind": "StorageClass", "metadata": metadata});
+        assert_eq!(default_class(3, [&fast].into_iter()), None);
+        let beside = documents(&[fast], None);
         assert!(beside.len() == 4 && !beside.iter().any(storage::is_default));
-        assert_eq!(
-            documents(&[json!({"kind": "StorageClass", "metadata": {"name": CLASS}})]).len(),
-            3
-        );
+        let own = json!({"kind": "StorageClass", "metadata": {"name": LOCAL}});
+        assert_eq!(documents(&[own], Some(LOCAL)).len(), 3);
     }
 }
