@@ -2,7 +2,7 @@
 //!
 //! Specifications: NVM Express Base 2.1, 4.7 (qualified names) and 3.9 (keep alive).
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use podium_init::mirrors::{OFFER, named};
 use podium_init::os_image::hex;
+use rustix::io::Errno;
 
 use super::attribute::{self, despite};
 use super::{PORT, digest};
@@ -97,7 +98,13 @@ impl Connection {
         let subsystem = self.among(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
         let name = named(&subsystem, "nvme").into_iter().find(|it| it.ends_with("n1"));
         let path = Path::new("/dev").join(name.ok_or(io::ErrorKind::NotFound)?);
-        Ok(fs::metadata(path)?.rdev())
+        // The kernel shows the file, and the device's size, a moment before it lets anybody use the device.
+        match File::open(path) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => {
+                Err(io::ErrorKind::NotFound.into())
+            }
+            opened => Ok(opened?.metadata()?.rdev()),
+        }
     }
 
     fn among(&self, class: &str) -> Option<PathBuf> {
