@@ -8,6 +8,7 @@
 //! - [`hardware`]: the machine's network cards, disks and processor, as the kernel shows them.
 //! - [`maintenance`]: what is said to a machine that has no config, or cannot open its disk.
 //! - [`sealing`]: what the keys of an encrypted STATE are made of.
+//! - [`heap`]: how `node` keeps no more memory than it uses.
 //! - [`log_filter`]: how the kernel's command line says what `node` logs.
 //! - [`os_image`]: what an image of the operating system says of itself, before it runs.
 //! - [`slots`]: the versions on a machine's EFI system partition, and how they are written so that one always boots.
@@ -20,6 +21,7 @@ pub mod config;
 pub mod device_mapper;
 pub mod ext4;
 pub mod hardware;
+pub mod heap;
 pub mod log_filter;
 pub mod maintenance;
 pub mod mirrors;

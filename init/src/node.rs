@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use podium_init::config::Proxy;
-use podium_init::log_filter;
 use podium_init::protocol::{Health, NodeReport, NodeStatus};
+use podium_init::{heap, log_filter};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 
 use crate::console::{say, uptime, warn};
@@ -166,8 +166,7 @@ fn spawn(role: &Role) -> io::Result<u32> {
         .env("HOME", "/var/lib/podium")
         .env("TMPDIR", "/var/tmp")
         .env("SSL_CERT_FILE", "/etc/ssl/certs/ca-certificates.crt")
-        // Left to itself, glibc takes the largest answer so far for the size of those to come, and keeps that room in each thread's heap.
-        .env("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072")
+        .envs([heap::SETTINGS])
         .stdin(Stdio::null());
     match role {
         Role::Maintenance => {

@@ -127,6 +127,7 @@ fn main() -> ExitCode {
         .enable_all()
         .build();
     let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
+        podium_init::heap::keep_small()?;
         let ended = match std::env::args().nth(1).as_deref() {
             Some("maintenance") => runtime.block_on(maintenance::run()),
             Some(_) | None => runtime.block_on(compose::run()),

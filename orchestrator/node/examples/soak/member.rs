@@ -74,6 +74,7 @@ pub(crate) enum Order {
 pub(crate) async fn run(place: Place) -> anyhow::Result<()> {
     let log = tracing_subscriber::fmt().with_env_filter("warn,openraft=error");
     log.with_ansi(false).with_writer(std::io::stderr).init();
+    podium_init::heap::keep_small()?;
     let (store, _peers) = open(&place).await?;
     let handle: Arc<dyn StoreHandle> = Arc::new(store.clone());
     let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));

@@ -70,9 +70,7 @@ impl Rack {
         let place = serde_json::to_string(&Place { index, folder, members: self.members.clone() })?;
         // Not by its name: it may be built anew in the meantime.
         let mut command = Command::new("/proc/self/exe");
-        command.args([member::ROLE, &place]).kill_on_drop(true);
-        // As PID 1 starts the node.
-        command.env("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072");
+        command.args([member::ROLE, &place]).envs([podium_init::heap::SETTINGS]).kill_on_drop(true);
         let mut process =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn()?;
         let mut said = BufReader::new(process.stdout.take().context("no output")?).lines();
