@@ -130,6 +130,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "podium-api",
             "podium-control",
             "podium-forming",
+            "podium-init",
             "podium-lead",
             "podium-peer",
             "podium-store",

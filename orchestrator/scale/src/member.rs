@@ -121,6 +121,7 @@ fn id(index: usize) -> MemberId {
 
 /// Is a member until the input ends.
 pub(crate) fn run() -> anyhow::Result<()> {
+    podium_init::heap::keep_small()?;
     crate::process::obey(Member::begin, Member::carry_out)
 }
 

@@ -22,7 +22,11 @@ impl Process {
     /// In a role, which is its only argument.
     pub(crate) fn start(role: &'static str, patience: Duration) -> anyhow::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg(role).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .arg(role)
+            .envs([podium_init::heap::SETTINGS])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = command.spawn().with_context(|| format!("start a process: {role}"))?;
         let output = BufReader::new(child.stdout.take().context("its output")?);
         let (answer, answers) = mpsc::channel();
