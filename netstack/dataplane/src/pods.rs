@@ -134,6 +134,7 @@ pub(crate) fn attach(
     set_mtu(netlink, pod.name, pod.namespace, mtu_bytes)?;
     let inside =
         in_namespace(pod.name, pod.namespace, || configure_inside(pod.addresses, own, &outside))?;
+    netlink.notice_carrier(outside.index)?;
     for (&address, &own) in pod.addresses.iter().zip(own) {
         match Family::of(address) {
             Family::V4 => carry_loopback(pod.name)?,

@@ -166,6 +166,18 @@ impl Netlink {
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(|_| ())
     }
 
+    /// Has a link that has just got its carrier begin to send. The kernel leaves that to a thread of its own, and drops what is sent
+    /// meanwhile; since Linux 6.8 it does it at once for one link that it is asked about.
+    ///
+    /// # Errors
+    /// [`NetlinkError`].
+    pub fn notice_carrier(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        let doing = format!("asking about link {index}");
+        self.call(RouteNetlinkMessage::GetLink(message), NLM_F_ACK, &doing).map(|_| ())
+    }
+
     /// Sets the largest packet of a link.
     ///
     /// # Errors

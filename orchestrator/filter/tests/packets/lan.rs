@@ -185,6 +185,7 @@ impl Lan {
         let link = PodLink { name: &name, namespace: namespace.as_fd(), addresses: &addresses };
         let Node { namespace: home, dataplane, .. } = &mut self.nodes[node];
         home.run(|| dataplane.attach_pod(&link)).expect("attach");
+        addresses.into_iter().for_each(|address| self.await_address(&namespace, address));
         Pod { namespace, addresses, object, node }
     }
 
@@ -285,12 +286,17 @@ impl Lan {
         }
     }
 
-    /// Gives the stranger one more address, and returns when he is reached by it: the kernel takes one of IPv6 into use later.
+    /// Gives the stranger one more address.
     pub(crate) fn give_stranger(&self, address: IpAddr) {
         self.stranger.run(|| configure("door", &[Cidr::new(address, 128)]));
+        self.await_address(&self.stranger, address);
+    }
+
+    /// Returns when a namespace is reached by an address that it was given: the kernel takes one of IPv6 into use later.
+    fn await_address(&self, of: &Namespace, address: IpAddr) {
         let began = Instant::now();
-        while !self.passes(&self.stranger, &self.stranger, address, 7) {
-            assert!(began.elapsed() < LIMIT, "{address} is not the stranger's");
+        while !self.passes(of, of, address, 7) {
+            assert!(began.elapsed() < LIMIT, "{address} is not in use");
         }
     }
 
