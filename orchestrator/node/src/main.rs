@@ -123,6 +123,7 @@ fn main() -> ExitCode {
     start_log();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
+        .global_queue_interval(podium_uplink::crowd::QUEUES_IN_TURN)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .enable_all()
         .build();

@@ -95,5 +95,6 @@ pub fn resident_mib(process: u32) -> anyhow::Result<[u64; 2]> {
 /// There are no threads to be had.
 pub fn runtime(part: &str, threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.global_queue_interval(podium_uplink::crowd::QUEUES_IN_TURN);
     builder.worker_threads(threads).thread_name(part).enable_all().build()
 }

@@ -7,6 +7,10 @@ use tokio::sync::watch;
 
 use crate::directory::Directory;
 
+/// For `global_queue_interval` of a runtime that serves them. Tasks that do not fit a thread's own queue of 256 go to one that tokio
+/// looks at more seldom, so that among thousands of connections some beats wait many times as long as others. So the two take turns.
+pub const QUEUES_IN_TURN: u32 = 2;
+
 /// For as long as there are both.
 pub async fn follow(peers: Weak<Peers>, mut directory: watch::Receiver<Directory>) {
     while let Some(peers) = peers.upgrade() {
