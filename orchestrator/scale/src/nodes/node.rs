@@ -18,6 +18,7 @@ use podium_uplink::way::{Connect, Connected, Trunks, Way as _, connected};
 use podium_uplink::withdrawal::Standing;
 use podium_uplink::worker::wire::{Ask, Change, FRAME_BYTES, News};
 use podium_uplink::worker::{AnyVoter, Dial as _, Remote};
+use tokio::io::split;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
@@ -99,7 +100,7 @@ impl Node {
         }
     }
 
-    /// The first beat goes at once, as a worker's does.
+    /// As a worker's do, the first beat goes at once, and the others whether the last was answered or not.
     async fn beat_on(
         &self,
         voter: usize,
@@ -107,30 +108,41 @@ impl Node {
     ) -> anyhow::Result<std::convert::Infallible> {
         let Site { voters, timings, beats_apart, .. } = &*self.site;
         let opened = self.trunks.open(&voters[voter].key, Purpose::Beats).await;
-        let mut session = opened.map_err(anyhow::Error::msg)?;
+        let session = opened.map_err(anyhow::Error::msg)?;
         let hears = (0..voters.len()).map(|voter| (crate::member::name(voter), 1)).collect();
         let (beat, pause) = (Said::V1 { ready: true, hears }, timings.beat * *beats_apart);
         let phase = pause.mul_f64((self.index as f64 * PHASE).fract());
         let mut ticks = interval_at(Instant::now() + phase, pause);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut revision, mut told, mut is_due) = (self.revision.subscribe(), 0, true);
-        loop {
-            let programmed = *revision.borrow_and_update();
-            if std::mem::replace(&mut told, programmed) != programmed {
-                let standing = Said::Services(Standing { programmed, waiting: 0 });
-                frame::say(&mut session, &standing, timings.silence).await?;
+        let (mut incoming, mut outgoing) = split(session);
+        let send = async {
+            let (mut revision, mut told, mut is_due) = (self.revision.subscribe(), 0, true);
+            loop {
+                let programmed = *revision.borrow_and_update();
+                if std::mem::replace(&mut told, programmed) != programmed {
+                    let standing = Said::Services(Standing { programmed, waiting: 0 });
+                    frame::say(&mut outgoing, &standing, timings.silence).await?;
+                }
+                if is_due {
+                    frame::say(&mut outgoing, &beat, timings.silence).await?;
+                }
+                is_due = tokio::select! {
+                    _ = ticks.tick() => true,
+                    _ = revision.changed(), if *beats_apart == 1 => false,
+                };
             }
-            if is_due {
-                frame::say(&mut session, &beat, timings.silence).await?;
-                frame::hear::<Noted>(&mut session, FRAME_BYTES, timings.silence).await?;
+        };
+        let hear = async {
+            loop {
+                frame::hear::<Noted>(&mut incoming, FRAME_BYTES, timings.silence).await?;
                 if !std::mem::replace(was_heard, true) {
                     self.site.seen().tally.greetings += 1;
                 }
             }
-            is_due = tokio::select! {
-                _ = ticks.tick() => true,
-                _ = revision.changed(), if *beats_apart == 1 => false,
-            };
+        };
+        tokio::select! {
+            ended = send => ended,
+            ended = hear => ended,
         }
     }
 
