@@ -24,6 +24,8 @@
 //!   Where some could report and none does at the moment, the leader waits for them ([`Timings::alone`]).
 //! - While more than half of the nodes that are not dead are quiet, it is the leader that is taken for deaf: those who
 //!   would be dead are [`Life::Doubted`]. After that a whole silence is waited again.
+//! - While many who live are heard late, it is the leader or the network that is slow: a node is silent only after [`Timings::jam`].
+//!   To move pods then would only add to what makes it slow. Dead nodes say nothing, so a rack that dies is no jam.
 //! - What an earlier leader made of a node stands in the Node, and holds until the node is heard.
 
 use std::collections::BTreeMap;
@@ -43,6 +45,10 @@ pub use hearing::{Beat, Hearing};
 pub use timings::Timings;
 
 use look::{Look, Witness};
+
+/// So many nodes that are heard late are a jam, if they are also one in [`JAM_SHARE`]. Fewer may each have a trouble of their own.
+const JAM_NODES: usize = 32;
+const JAM_SHARE: usize = 100;
 
 /// What the leader takes a node for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,6 +86,8 @@ struct Known {
     heard: Duration,
     /// The last beat since the table began.
     beat: Option<Duration>,
+    /// The last beat that came while it was quiet, and not dead.
+    late_beat: Option<Duration>,
     ready: bool,
     /// Since when it has been heard without a pause; counts in [`Life::Returning`].
     since: Duration,
@@ -148,6 +156,9 @@ impl Health {
         let Some(known) = self.nodes.get_mut(&beat.from) else { return };
         if known.beat.is_none_or(|last| now.saturating_sub(last) >= quiet) {
             known.since = now;
+            if known.beat.is_some() && known.life != Life::Dead {
+                known.late_beat = Some(now);
+            }
         }
         known.heard = now;
         known.beat = Some(now);
@@ -183,7 +194,8 @@ impl Health {
             Some(Witness { name, hears, reports: known.beats(&timings, now) })
         });
         let witnesses = witnesses.collect();
-        let look = Look { timings, now, storm, may_die: now >= self.judge_from, witnesses };
+        let (jam, may_die) = (self.jam(now), now >= self.judge_from);
+        let look = Look { timings, now, storm, jam, may_die, witnesses };
         let mut changed = Vec::new();
         for (name, known) in &mut self.nodes {
             let life = if *name == self.me { Life::Alive } else { look.judge(name, known) };
@@ -241,6 +253,13 @@ impl Health {
         }
         quiet * 2 > all
     }
+
+    /// Whether many nodes have been heard late within [`Timings::alone`].
+    fn jam(&self, now: Duration) -> bool {
+        let late_beats = self.nodes.values().filter_map(|known| known.late_beat);
+        let late = late_beats.filter(|at| now.saturating_sub(*at) < self.timings.alone).count();
+        late >= JAM_NODES.max(self.nodes.len() / JAM_SHARE)
+    }
 }
 
 impl Known {
@@ -257,6 +276,7 @@ impl Known {
             life,
             heard: now,
             beat: None,
+            late_beat: None,
             ready: true,
             since: now,
             deaths: u32::from(unreachable),

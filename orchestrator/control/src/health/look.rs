@@ -23,6 +23,8 @@ pub(super) struct Look<'a> {
     pub(super) now: Duration,
     /// More than half of those who are not dead are quiet.
     pub(super) storm: bool,
+    /// Many who live are heard late.
+    pub(super) jam: bool,
     /// A whole silence has passed since the leader began to listen, and since the last storm.
     pub(super) may_die: bool,
     /// The leader and the dead are none.
@@ -79,7 +81,8 @@ impl Look<'_> {
     /// Whether the leader has not heard it for a whole silence, and neither have most of those who report on it.
     fn is_silent(&self, name: &str, known: &Known) -> bool {
         let age = self.now.saturating_sub(known.heard);
-        if age < self.timings.silence {
+        let patience = if self.jam { self.timings.jam } else { self.timings.silence };
+        if age < patience {
             return false;
         }
         let said = self.testimony(name);

@@ -21,6 +21,9 @@ pub struct Timings {
     /// A leader that has no word of others about a silent node, though some could have heard it, waits this long for one. Three
     /// silences: those who could tell are heard again or dead themselves by then.
     pub alone: Duration,
+    /// What takes the place of [`Timings::silence`] while many nodes are heard late. Ten silences: about what Kubernetes always waits,
+    /// and all that those gain who are late on purpose.
+    pub jam: Duration,
     /// A node that was not heard for this long counts as silent when it is asked whether many are at once. Half of
     /// [`Timings::silence`]: those who fall silent together are seen as together, whatever their beats' phases.
     pub quiet: Duration,
@@ -51,6 +54,7 @@ impl Default for Timings {
             beat: Duration::from_millis(300),
             silence: Duration::from_millis(3_500),
             alone: Duration::from_millis(10_500),
+            jam: Duration::from_secs(35),
             quiet: Duration::from_millis(1_750),
             look: Duration::from_millis(250),
             stall: Duration::from_secs(1),
@@ -72,6 +76,7 @@ impl Timings {
             beat: self.beat * factor,
             silence: self.silence * factor,
             alone: self.alone * factor,
+            jam: self.jam * factor,
             quiet: self.quiet * factor,
             look: self.look * factor,
             stall: self.stall * factor,
