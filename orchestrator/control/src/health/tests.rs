@@ -192,6 +192,46 @@ fn leader_that_was_stopped_forgets_whom_it_did_not_hear() {
     assert_eq!(room.log, []);
 }
 
+/// 200 nodes, of which so many have been heard only every 2.1 s for a while, and the last has just fallen silent.
+fn room_with_late(nodes: usize) -> Room {
+    let mut room = Room::new(200, 1);
+    room.run(5_000);
+    room.arrives = Box::new(move |it| it.from > nodes || (it.at / BEAT).is_multiple_of(7));
+    room.run(5_000);
+    room.off.insert(199);
+    room
+}
+
+#[test]
+fn while_many_are_heard_late_a_silent_node_is_waited_for_but_not_for_ever() {
+    let mut room = room_with_late(32);
+    room.run(34_000);
+    assert_eq!(room.log, []);
+    room.run(2_000);
+    assert_eq!(room.died(), ["n199"]);
+}
+
+#[test]
+fn jam_is_over_when_nobody_has_been_late_for_a_while() {
+    let mut room = room_with_late(32);
+    room.arrives = Box::new(|_| true);
+    room.run(11_500);
+    assert_eq!(room.died(), ["n199"]);
+}
+
+#[test]
+fn few_who_are_late_are_no_jam_and_nor_is_a_rack_that_dies_or_returns() {
+    let mut room = room_with_late(31);
+    room.run(4_250);
+    assert_eq!(room.died(), ["n199"]);
+    room.off.extend(100..150);
+    room.run(4_250);
+    assert_eq!(room.died().len(), 51);
+    room.off = [198].into();
+    room.run(4_250);
+    assert_eq!(room.life("n198"), Life::Dead);
+}
+
 #[test]
 fn node_that_only_the_leader_does_not_hear_lives() {
     let mut room = Room::new(3, 3);
