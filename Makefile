@@ -55,9 +55,9 @@ TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
 # What `make long` runs and the gate does not: with these it does not end in 90 minutes on the slowest machines that it is run on.
-LONG = binary(vm_rig) + binary(vm_snapshot) + binary(vm_bundle) + binary(vm_recovery) + test(=three_machines_outlive_leaders_power_and_disks) + \
-	test(=cut_links_and_dying_proposers_never_make_two) + test(=disks_with_foreign_data_are_left_alone) + \
-	test(=a_wrong_machine_config_is_named_on_the_console) + test(=torn_tail_kept) + test(=update_ignores_resource_version) + \
+LONG = (binary(=vm) & test(/^(rig|snapshot|bundle|recovery)::/)) + test(=three::three_machines_outlive_leaders_power_and_disks) + \
+	test(=forming::cut_links_and_dying_proposers_never_make_two) + test(=boot::disks_with_foreign_data_are_left_alone) + \
+	test(=input::a_wrong_machine_config_is_named_on_the_console) + test(=torn_tail_kept) + test(=update_ignores_resource_version) + \
 	test(=replace_who_reboots) + test(=let_anybody_vote) + test(=take_two_voters) + test(=go_on_after_fallback) + \
 	test(=leave_cordoned) + test(=forget_what_was_before)
 # Clippy is the compiler, and more: what it has looked at can be run, and is compiled once.
@@ -199,7 +199,7 @@ vm: test-deps
 
 # All that the gate has no time for, or only for less of.
 long: simulator image test-deps
-	PODIUM=$(PODIUM) PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + binary(vm_kills)'
+	PODIUM=$(PODIUM) PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + (binary(=vm) & test(/^kills::/))'
 	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.

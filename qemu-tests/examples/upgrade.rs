@@ -2,7 +2,7 @@
 //! a Service that never try a request again.
 //!
 //! The next version is the one under test with another number. All times are real ones, and may be as much longer as an emulated machine is
-//! slower ([`podium_qemu_tests::Cluster::patient`]). `make campaign ONLY=rollout` runs it, for ten minutes; `vm_slots` shows as much of
+//! slower ([`podium_qemu_tests::Cluster::patient`]). `make campaign ONLY=rollout` runs it, for ten minutes; `vm::slots` shows as much of
 //! one machine at every change.
 
 use std::io::{BufRead as _, BufReader};

@@ -10,8 +10,8 @@ use serde_json::Value;
 pub(crate) enum Program {
     /// With these first words.
     Simulator(&'static [&'static str]),
-    /// One of the gate's scenarios, which does more if it is told.
-    Test(&'static str, Variable),
+    /// A test executable, a filter on its test names, and the variable that extends the run.
+    Test(&'static str, &'static str, Variable),
     /// An example that has one case.
     Example(&'static str),
     /// An example that takes `--first` and `--cases`.
@@ -46,7 +46,9 @@ impl Program {
         let (first, cases) = (first.to_string(), cases.to_string());
         let mut command = Command::new(match self {
             Self::Simulator(_) => built.simulator.clone(),
-            Self::Test(name, _) | Self::Example(name) | Self::Numbered(name) => built.find(name)?,
+            Self::Test(name, ..) | Self::Example(name) | Self::Numbered(name) => {
+                built.find(name)?
+            }
             Self::Make(_) => "make".into(),
         });
         command.env("PODIUM_IMAGE", &built.image);
@@ -54,8 +56,12 @@ impl Program {
             Self::Simulator(words) => {
                 command.args(*words).args(["--first", &first, "--seeds", &cases])
             }
-            Self::Test(_, Variable::First(name)) => command.arg("--nocapture").env(name, first),
-            Self::Test(_, Variable::Cases(name)) => command.arg("--nocapture").env(name, cases),
+            Self::Test(_, filter, Variable::First(name)) => {
+                command.args([filter, "--nocapture"]).env(name, first)
+            }
+            Self::Test(_, filter, Variable::Cases(name)) => {
+                command.args([filter, "--nocapture"]).env(name, cases)
+            }
             Self::Example(_) => &mut command,
             Self::Numbered(_) => command.args(["--first", &first, "--cases", &cases]),
             Self::Make(target) => {

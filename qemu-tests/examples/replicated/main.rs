@@ -1,4 +1,4 @@
-//! Replicated volumes, where it takes more time than `vm_replicated` has.
+//! Replicated volumes, where it takes more time than `vm::replicated` has.
 //!
 //! `make campaign ONLY=replicated` tells the stories, and arguments choose among them. With `--first` and `--cases` it counts losses of a
 //! database's machine instead: `make campaign ONLY=failovers`.

@@ -1,4 +1,4 @@
-//! Traffic, where it takes more machines or more time than `vm_traffic` has. `make campaign ONLY=traffic` runs it.
+//! Traffic, where it takes more machines or more time than `vm::traffic` has. `make campaign ONLY=traffic` runs it.
 
 mod balancer;
 mod families;

@@ -1,4 +1,4 @@
-//! Mirrored volumes on a real kernel. They need the modules and templates of the image, so `vm_kernel` runs them there.
+//! Mirrored volumes on a real kernel. They need the modules and templates of the image, so `vm::kernel` runs them there.
 //!
 //! All machines of a test are in that one kernel: each has a disk of its own, and an address of loopback.
 

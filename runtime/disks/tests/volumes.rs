@@ -1,6 +1,6 @@
 //! Volumes on real loop devices, on a small disk of their own, in a mount namespace of their own. They need root.
 //!
-//! Growing a mounted ext4 needs CAP_SYS_RESOURCE, which machines that run tests often lack: `vm_disks` shows that.
+//! Growing a mounted ext4 needs CAP_SYS_RESOURCE, which machines that run tests often lack: `vm::disks` shows that.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};

@@ -1,4 +1,4 @@
-//! What Linux makes of the router's frames is shown by `vm_traffic` and the story `subnets`.
+//! What Linux makes of the router's frames is shown by `vm::traffic` and the story `subnets`.
 
 use std::net::SocketAddrV4;
 

@@ -9,7 +9,7 @@ use podium_qemu_tests::history;
 use podium_qemu_tests::links::{LinkFault, machine_name};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario};
 
-use crate::ALL;
+use super::ALL;
 
 pub(crate) const SCENARIOS: [Scenario; 2] = [
     ("five leaders die and the history is linearizable", five_leaders_die),

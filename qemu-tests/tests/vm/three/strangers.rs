@@ -13,7 +13,7 @@ use podium_init::config::PEER_PORT;
 use podium_qemu_tests::node_api::Https;
 use podium_qemu_tests::scenario::{Rig, Scenario};
 
-use crate::ALL;
+use super::ALL;
 
 pub(crate) const SCENARIOS: [Scenario; 1] =
     [("strangers cost others time, and nothing else", strangers_cost_others_time_and_nothing_else)];

@@ -11,8 +11,8 @@ use podium_qemu_tests::links::{LinkFault, machine_name};
 use podium_qemu_tests::node_api::Https;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario};
 
-use crate::ALL;
-use crate::network::{other_than, redis_machine};
+use super::ALL;
+use super::network::{other_than, redis_machine};
 
 pub(crate) const SCENARIOS: [Scenario; 3] = [
     ("Redis answers again when its machine has no power", redis_survives_a_power_cut),

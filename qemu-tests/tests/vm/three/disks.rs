@@ -7,7 +7,7 @@ use podium_qemu_tests::fault::Fault;
 use podium_qemu_tests::links::machine_name;
 use podium_qemu_tests::scenario::{FILL, PATIENCE, POD_LIMIT, Rig, Scenario};
 
-use crate::ALL;
+use super::ALL;
 
 pub(crate) const SCENARIOS: [Scenario; 2] = [
     ("a flipped bit in a log is repaired from the others", a_flipped_bit_is_repaired),

@@ -6,7 +6,7 @@ use podium_qemu_tests::node_api::{Answer, Https};
 use podium_qemu_tests::scenario::{Rig, Scenario};
 use serde_json::{Value, json};
 
-use crate::ALL;
+use super::ALL;
 
 pub(crate) const SCENARIOS: [Scenario; 1] =
     [("a person is let in and out at every machine", a_person_is_let_in_and_out_at_every_machine)];

@@ -6,7 +6,7 @@ use podium_qemu_tests::fault::Fault;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario};
 use serde_json::Value;
 
-use crate::ALL;
+use super::ALL;
 
 pub(crate) const SCENARIOS: [Scenario; 3] = [
     ("all machines lose their power and nothing is lost", nothing_is_lost),

@@ -108,7 +108,7 @@ fn a_pod_asks_the_api_as_its_account(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()> {
-    let request = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm_clients/jane.yaml");
+    let request = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm/clients/jane.yaml");
     rig.kubectl.run(&["create", "-f", &request.display().to_string()])?;
     rig.kubectl.run(&["certificate", "approve", "jane"])?;
     rig.kubectl.run(&["wait", "--for=jsonpath={.status.certificate}", "csr/jane", POD_LIMIT])?;
@@ -119,7 +119,7 @@ fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()
 
 /// Rules and policies are run by a child of the node.
 fn a_custom_kind_is_like_any_other(rig: &mut Rig) -> anyhow::Result<()> {
-    let definition = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm_clients/gadgets.yaml");
+    let definition = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm/clients/gadgets.yaml");
     let definition = definition.display().to_string();
     rig.kubectl.run(&["apply", "-f", &definition])?;
     let make = |spec: &str| {

@@ -5,7 +5,7 @@ use podium_qemu_tests::links::{End, machine_name};
 use podium_qemu_tests::registry::content;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, project};
 
-use crate::ALL;
+use super::ALL;
 
 pub(crate) const SCENARIOS: [Scenario; 6] = [
     ("the example runs on one node and its client on another", the_example_runs_beside_its_client),

@@ -154,7 +154,7 @@ fn three_blank_machines_form_and_a_fourth_joins() -> anyhow::Result<()> {
             replaced_disks_do_not_form_beside_a_survivor,
         ),
     ];
-    let manifests = vec![project().join("qemu-tests/tests/vm_forming/application.yaml")];
+    let manifests = vec![project().join("qemu-tests/tests/vm/forming/application.yaml")];
     let application = Application { manifests, ..Application::default() };
     let options = ClusterOptions { machines: 4, application, ..blank("vm-forming")? };
     Rig::prepare(&options)?.run(&scenarios)
