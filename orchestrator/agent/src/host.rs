@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use podium_pod::eviction::Evictions;
 use podium_telemetry::Histogram;
 use podium_types::Now;
+use podium_types::time::InstantExt as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::certificates::Certificates;
@@ -102,7 +103,7 @@ impl Host {
 
     /// The moment at which the monotonic clock shows this.
     pub(crate) fn instant(&self, monotonic: std::time::Duration) -> tokio::time::Instant {
-        tokio::time::Instant::from_std(self.origin + monotonic)
+        tokio::time::Instant::from_std(self.origin.saturating_add(monotonic))
     }
 
     /// What fields of the downward API may need of the node.

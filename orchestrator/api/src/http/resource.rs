@@ -224,7 +224,9 @@ impl Server {
         };
         let collection = Target { name: "", ..target };
         let watcher = self.pipeline.watch(context.user, &collection, &options).await?;
-        let timeout = query.number("timeoutSeconds")?.filter(|seconds| *seconds > 0);
+        // As in Kubernetes, 0 selects the default and a negative timeout has already expired.
+        let timeout = query.number::<i128>("timeoutSeconds")?.filter(|seconds| *seconds != 0);
+        let timeout = timeout.map(|seconds| u64::try_from(seconds.max(0)).unwrap_or(u64::MAX));
         let selector_bytes = options.label_selector.len() + options.field_selector.len();
         let wanted = watching::Wanted {
             memory: Quiet::new(context.memory, &self.clients.watches, selector_bytes),
@@ -295,7 +297,8 @@ pub(super) fn list_options(context: &Context<'_>) -> Result<ListOptions, Status>
     Ok(ListOptions {
         label_selector: text("labelSelector"),
         field_selector: text("fieldSelector"),
-        limit: query.number("limit")?,
+        // A negative limit means no limit.
+        limit: query.number::<i128>("limit")?.and_then(|limit| limit.try_into().ok()),
         continue_token: query.get("continue").map(str::to_owned),
         resource_version: version(context)?,
         resource_version_match: version_match(context)?,

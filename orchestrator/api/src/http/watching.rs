@@ -11,6 +11,7 @@ use http::request::Parts;
 use http_body_util::BodyStream;
 use hyper::body::Frame;
 use podium_types::Resource;
+use podium_types::time::InstantExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_tungstenite::tungstenite::Message;
@@ -75,8 +76,8 @@ pub(super) fn reply(
         resource: wanted.resource,
         clock,
         first: true,
-        next_bookmark: wanted.bookmarks.then(|| now + BOOKMARK_EVERY),
-        deadline: now + wanted.timeout,
+        next_bookmark: wanted.bookmarks.then(|| now.saturating_add(BOOKMARK_EVERY)),
+        deadline: now.saturating_add(wanted.timeout),
         closing,
         state: State::Running,
     };
@@ -134,7 +135,7 @@ impl Watching {
                 }
                 () = sleep_until(self.deadline) => return self.last(),
                 () = at(self.next_bookmark) => {
-                    self.next_bookmark = Some(Instant::now() + BOOKMARK_EVERY);
+                    self.next_bookmark = Some(Instant::now().saturating_add(BOOKMARK_EVERY));
                     if let Some(bookmark) = self.watcher.bookmark() {
                         return Some(self.line(&bookmark));
                     }

@@ -12,7 +12,6 @@
 
 use std::sync::Arc;
 
-use jiff::SignedDuration;
 use podium_store::{Outcome, Record, View};
 use podium_types::custom::standing;
 use podium_types::resource::{Deletion, Verb};
@@ -344,8 +343,7 @@ fn plan(
             match asked {
                 Some(0) if !waits => Step::Remove,
                 Some(shorter) => {
-                    let start = when - SignedDuration::from_secs(before);
-                    mark(&mut object, start, shorter);
+                    mark(&mut object, requested_at(stored, when, before).unwrap_or(now), shorter);
                     Step::Mark(object)
                 }
                 None if before == 0 && !waits => Step::Remove,
@@ -356,7 +354,11 @@ fn plan(
         None => {
             let generation = object::generation(&object);
             if generation > 0 {
-                object::set_metadata(&mut object, "generation", Some(json!(generation + 1)));
+                object::set_metadata(
+                    &mut object,
+                    "generation",
+                    Some(json!(generation.saturating_add(1))),
+                );
             }
             if resource.definition.deletion == Deletion::Namespace {
                 object::child_mut(object::map_of(&mut object), "status")
@@ -400,8 +402,20 @@ fn grace_seconds(resource: &Resource, object: &Value, options: &DeleteOptions) -
     if seconds < 0 { 1 } else { seconds }
 }
 
+/// When the deletion was first requested; `None` if the grace period reaches past the end of the calendar, so that the stored
+/// deadline is not the time of the request plus the grace period.
+fn requested_at(
+    stored: &Value,
+    deadline: jiff::Timestamp,
+    grace_seconds: i64,
+) -> Option<jiff::Timestamp> {
+    let created = object::creation_timestamp(stored).unwrap_or_default();
+    let fits = deadline.max(time::add_seconds(created, grace_seconds)) < time::LATEST;
+    fits.then(|| time::add_seconds(deadline, grace_seconds.saturating_neg()))
+}
+
 fn mark(object: &mut Value, from: jiff::Timestamp, grace_seconds: i64) {
-    let when = from.checked_add(SignedDuration::from_secs(grace_seconds)).unwrap_or(from);
+    let when = time::add_seconds(from, grace_seconds);
     object::set_metadata(object, "deletionTimestamp", Some(json!(time::print_time(when))));
     object::set_metadata(object, "deletionGracePeriodSeconds", Some(json!(grace_seconds)));
 }

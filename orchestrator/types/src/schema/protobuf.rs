@@ -311,7 +311,7 @@ fn find(ty: &Type, way: u32, number: u32) -> Found<'_> {
     let Ok(number) = u8::try_from(number) else { return Found::Nothing };
     let way = way << u8::BITS | u32::from(number);
     let below = |field: &Field| {
-        (1..u32::BITS / u8::BITS).any(|up| field.wire.way >> (up * u8::BITS) == way)
+        (1..u32::BITS / u8::BITS).any(|up| field.wire.way >> up.saturating_mul(u8::BITS) == way)
     };
     if let Some(field) = ty.fields().iter().find(|field| field.wire.way == way) {
         Found::Field(field)
@@ -371,6 +371,7 @@ fn read_time(message: &[u8]) -> Result<Value, ProtobufError> {
         return Ok(Value::Null);
     }
     let (seconds, nanoseconds) = (number(part(message, 1)?)?, number(part(message, 2)?)?);
+    let seconds = seconds.clamp(time::EARLIEST.as_second(), time::LATEST.as_second());
     let nanoseconds = i32::try_from(nanoseconds).ok();
     let when = nanoseconds.and_then(|nanoseconds| Timestamp::new(seconds, nanoseconds).ok());
     let when = when.ok_or(ProtobufError::new("there is no such time"))?;

@@ -86,6 +86,15 @@ impl Rules for MachineRules {
         }
     }
 
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let root = Path::Root;
+        let status = root.child("status");
+        let path = status.child("room");
+        for (index, room) in list_at(object, &["status", "room"]).iter().enumerate() {
+            report.not_negative(&path.index(index).child("bytes"), &room["bytes"]);
+        }
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
@@ -119,8 +128,10 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         .and_then(|address| str_at(address, &["address"]))
         .or_else(|| str_at(object, &["spec", "newcomer", "address"]));
     let phases = list_at(object, &["status", "phases"]);
-    let milliseconds: i64 =
-        phases.iter().filter_map(|phase| i64_at(phase, &["durationMilliseconds"])).sum();
+    let milliseconds: i64 = phases
+        .iter()
+        .filter_map(|phase| i64_at(phase, &["durationMilliseconds"]))
+        .fold(0, i64::saturating_add);
     let boot = if phases.is_empty() { UNKNOWN.to_owned() } else { format!("{milliseconds}ms") };
     let booted = str_at(object, &["status", "bootedAt"]).and_then(time::parse_time);
     vec![

@@ -16,6 +16,12 @@ pub(super) fn pod(object: &mut Value) {
     let spec = child_mut(map_of(object), "spec");
     pod_spec(spec);
     absent(spec, "enableServiceLinks", true);
+    // Kubernetes keeps a negative grace period in a template, and makes it one second in a pod.
+    if let Some(grace) = spec.get_mut("terminationGracePeriodSeconds")
+        && grace.as_i64().is_some_and(i64::is_negative)
+    {
+        *grace = json!(1);
+    }
     let host_network = spec.get("hostNetwork").and_then(Value::as_bool).unwrap_or_default();
     for list in ["initContainers", "containers"] {
         for container in each(spec, list) {

@@ -99,10 +99,6 @@ fn names_of(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 fn times(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    report.not_negative(
-        &path.child("terminationGracePeriodSeconds"),
-        &spec["terminationGracePeriodSeconds"],
-    );
     if let Some(seconds) = i64_at(spec, &["activeDeadlineSeconds"])
         && !(1..=DEADLINE_SECONDS).contains(&seconds)
     {
