@@ -81,7 +81,10 @@ fn is_out_of_time(batch: &Batch<'_>, plan: &mut Plan) -> bool {
     let start = batch.stored.start_time.as_ref().filter(|_| !batch.is_suspended());
     let Some((start, limit)) = start.zip(batch.spec.active_deadline_seconds) else { return false };
     let rest = seconds(limit).saturating_sub(elapsed(start.0, batch.now));
-    plan.wake(rest);
+    // Waking at once would replan without pause for as long as the driver defers the status write.
+    if !rest.is_zero() {
+        plan.wake(rest);
+    }
     rest.is_zero()
 }
 
