@@ -143,7 +143,7 @@ impl Responder {
             (self.asked, self.free) = (None, BTreeSet::new());
             return Ok(places);
         }
-        if self.asked.as_ref().is_none_or(|(at, _)| now >= *at + SPACING) {
+        if self.asked.as_ref().is_none_or(|(at, _)| now >= at.saturating_add(SPACING)) {
             self.free = self.asked.take().map(|(_, asked)| asked).unwrap_or_default();
             for (place, mac) in self.netlink.answers()? {
                 if ports.iter().all(|port| port.link.mac != Some(mac)) {
@@ -207,7 +207,10 @@ impl Responder {
                 let first = Telling { left: REPEATS, due: now };
                 let telling = self.answered.entry(*place).or_insert(first);
                 if telling.left > 0 && telling.due <= now {
-                    *telling = Telling { left: telling.left - 1, due: now + SPACING };
+                    *telling = Telling {
+                        left: telling.left.saturating_sub(1),
+                        due: now.saturating_add(SPACING),
+                    };
                     frames.extend(link.mac.map(|mac| frame::gratuitous(mac, place.address)));
                 }
             }

@@ -136,8 +136,8 @@ impl Upstream {
     fn add(&mut self, other: &Self) {
         self.domains.extend_from_slice(&other.domains);
         self.domains.sort();
-        self.asked += other.asked;
-        self.unanswered += other.unanswered;
+        self.asked = self.asked.saturating_add(other.asked);
+        self.unanswered = self.unanswered.saturating_add(other.unanswered);
         self.silent_since = self.silent_since.into_iter().chain(other.silent_since).min();
         self.loops |= other.loops;
     }

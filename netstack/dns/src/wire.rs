@@ -181,13 +181,13 @@ impl Question {
                 break;
             }
             record(HEADER_BYTES, kind, data, encoder)?;
-            header.counts.answers += 1;
+            header.counts.answers = header.counts.answers.saturating_add(1);
         }
         Ok(())
     }
 
     fn records_end(&self) -> u16 {
-        self.room_bytes - self.edns.map_or(0, |_| EDNS_BYTES)
+        self.room_bytes.saturating_sub(self.edns.map_or(0, |_| EDNS_BYTES))
     }
 
     /// What all answers have: the header before `body`, and EDNS behind it for those who speak it.
@@ -208,7 +208,7 @@ impl Question {
             let mut edns = edns(wants_signatures);
             edns.set_rcode_high(header.metadata.response_code.high());
             edns.emit(&mut encoder)?;
-            header.counts.additionals += 1;
+            header.counts.additionals = header.counts.additionals.saturating_add(1);
         }
         place.replace(&mut encoder, header)
     }

@@ -112,7 +112,9 @@ impl hyper::body::Body for Reply {
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
-            Some(Ok(Some(data))) => self.visit.note(|line| line.bytes += data.len() as u64),
+            Some(Ok(Some(data))) => {
+                self.visit.note(|line| line.bytes = line.bytes.saturating_add(data.len() as u64));
+            }
             Some(Ok(None)) | None => self.release(),
             Some(Err(_)) => self.lease = None,
         }

@@ -67,8 +67,9 @@ impl Journal {
         line.took = line.began.elapsed();
         let mut kept = lock(&self.0);
         let tally = kept.tallies.entry(line.route.clone()).or_default();
-        *tally.by_status.entry(line.status).or_default() += 1;
-        tally.bytes += line.bytes;
+        let total = tally.by_status.entry(line.status).or_default();
+        *total = total.saturating_add(1);
+        tally.bytes = tally.bytes.saturating_add(line.bytes);
         tally.times.note(line.took, 1);
         if kept.lines.len() == LINES_MAX {
             kept.lines.pop_front();
@@ -85,7 +86,8 @@ impl Journal {
         let (now, wall, mut text) = (Instant::now(), SystemTime::now(), String::new());
         for line in &lock(&self.0).lines {
             let Line { began, took, client, asked, status, bytes, route, endpoint } = line;
-            let time = jiff::Timestamp::try_from(wall - now.saturating_duration_since(*began));
+            let age = now.saturating_duration_since(*began);
+            let time = jiff::Timestamp::try_from(wall.checked_sub(age).unwrap_or(wall));
             let (time, seconds) = (time.unwrap_or_default(), took.as_secs_f64());
             let route = route.as_deref().unwrap_or("-");
             let endpoint = endpoint.map_or_else(|| "-".to_owned(), |it| it.to_string());

@@ -44,7 +44,7 @@ fn unescape_letters(text: &str) -> Option<String> {
 /// The byte that the two digits at the beginning stand for.
 fn escaped(digits: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
-    u8::try_from(digit(0)? * 16 + digit(1)?).ok()
+    u8::try_from(digit(0)?.saturating_mul(16).saturating_add(digit(1)?)).ok()
 }
 
 fn hides_a_step_back(segment: &str) -> bool {

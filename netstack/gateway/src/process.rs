@@ -48,7 +48,7 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let workers = std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
     let machine = rustix::system::sysinfo();
-    let machine_bytes = machine.totalram * u64::from(machine.mem_unit);
+    let machine_bytes = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
     let memory_bytes = (machine_bytes / MEMORY_PART).max(MEMORY_BYTES_MIN);
     confine(&socket.with_extension("root"), user, memory_bytes)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -93,7 +93,7 @@ fn confine(root: &Path, user: u32, memory_bytes: u64) -> io::Result<()> {
 
 async fn serve(proxy: Arc<Proxy>, listener: UnixListener) -> io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let (mut rounds, mut unused_rounds) = (tokio::time::interval(ROUND), 0);
+    let (mut rounds, mut unused_rounds) = (tokio::time::interval(ROUND), 0_u32);
     loop {
         tokio::select! {
             Ok((node, _)) = listener.accept() => {
@@ -101,7 +101,7 @@ async fn serve(proxy: Arc<Proxy>, listener: UnixListener) -> io::Result<()> {
             }
             _ = rounds.tick() => {
                 proxy.tend();
-                unused_rounds = if proxy.is_unused() { unused_rounds + 1 } else { 0 };
+                unused_rounds = if proxy.is_unused() { unused_rounds.saturating_add(1) } else { 0 };
                 // A node that is connected is about to say something.
                 let is_alone = proxy.connections() == 0 && Arc::strong_count(&proxy) == 1;
                 if unused_rounds > LAST_ROUNDS || unused_rounds > 1 && is_alone {

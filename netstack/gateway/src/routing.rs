@@ -169,7 +169,7 @@ impl Action {
 
 /// A drawn number as one below a bound.
 pub(crate) fn below(bound: u32, drawn: u32) -> u32 {
-    ((u64::from(bound) * u64::from(drawn)) >> 32) as u32
+    (u64::from(bound).saturating_mul(u64::from(drawn)) >> 32) as u32
 }
 
 fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {

@@ -66,7 +66,10 @@ impl Activity {
     pub(crate) async fn overdue(&self, unit: Duration) {
         let mut patience = Patience::default();
         while patience.lasts(self) {
-            if tokio::time::timeout(unit * STEP, self.displaced.notified()).await.is_ok() {
+            if tokio::time::timeout(unit.saturating_mul(STEP), self.displaced.notified())
+                .await
+                .is_ok()
+            {
                 return;
             }
         }
@@ -91,7 +94,7 @@ impl Patience {
             self.without_byte = 0;
         }
         self.without_request = self.without_request.saturating_add(STEP);
-        self.without_byte += STEP;
+        self.without_byte = self.without_byte.saturating_add(STEP);
         match (activity.is_tunnel.load(Relaxed), is_busy) {
             (true, _) => self.without_byte <= QUIET,
             (false, true) => self.without_byte <= STALLED,

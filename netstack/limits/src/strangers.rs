@@ -48,7 +48,7 @@ impl<Closer> Strangers<Closer> {
         let source = source(address);
         let mut table = self.lock();
         let number = table.next;
-        table.next += 1;
+        table.next = table.next.saturating_add(1);
         table.places.entry(source).or_default().insert(number, closer);
         let displaced = table.make_room(source);
         drop(table);

@@ -158,7 +158,7 @@ impl Agent {
         const SLACK: Duration = Duration::from_secs(10);
         self.pods.decide(|node, now, out| node.stop(now, limit, out));
         self.host.claims.stop();
-        let restless = self.pods.rest(limit + SLACK).await;
+        let restless = self.pods.rest(limit.saturating_add(SLACK)).await;
         for pod in &restless {
             tracing::warn!(%pod, "the pod did not stop in time");
         }

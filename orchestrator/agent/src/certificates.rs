@@ -140,7 +140,7 @@ impl Renewal {
                 Err(Setback::Unanswered(message)) => {
                     self.complain("CertificateNotIssued".to_owned(), message);
                     sleep(pause).await;
-                    pause = TRIES.1.min(pause * 2);
+                    pause = TRIES.1.min(pause.saturating_mul(2));
                 }
             }
         }
@@ -154,7 +154,7 @@ impl Renewal {
         let (filed_at, mut pause) = (Deadline::now(), LOOKS.0);
         loop {
             sleep(pause).await;
-            pause = LOOKS.1.min(pause * 2);
+            pause = LOOKS.1.min(pause.saturating_mul(2));
             match self.source.answer(&self.pod, &name).await {
                 Ok(SignerAnswer::Pending) => {}
                 Ok(SignerAnswer::Issued { chain, refresh_after }) => {

@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Pod, Volume};
+use podium_types::time::InstantExt as _;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
@@ -235,7 +236,7 @@ impl Claims {
             self.table().volumes.values().filter_map(|it| it.standing.obstacle(step)).collect()
         };
         let mut progress = self.progress.subscribe();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now().saturating_add(PATIENCE);
         loop {
             let is_over = *progress.borrow_and_update() || Instant::now() >= deadline;
             match obstacles().into_iter().max() {

@@ -4,6 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use podium_types::time::{FAR_FUTURE, InstantExt as _};
 use tokio::time::{Instant, sleep_until};
 
 /// So soon a jump of the clock is noticed.
@@ -24,7 +25,8 @@ impl Deadline {
 
     /// So much later.
     pub(crate) fn after(self, span: Duration) -> Self {
-        Self { at: self.at + span, wall: self.wall + span }
+        let wall = self.wall.checked_add(span.min(FAR_FUTURE)).unwrap_or(self.wall);
+        Self { at: self.at.saturating_add(span), wall }
     }
 
     /// When it has come at the latest.
@@ -40,7 +42,7 @@ impl Deadline {
     /// Done when it has.
     pub(crate) async fn wait(self) {
         while !self.has_come(Self::now()) {
-            sleep_until(self.at.min(Instant::now() + LOOK)).await;
+            sleep_until(self.at.min(Instant::now().saturating_add(LOOK))).await;
         }
     }
 }

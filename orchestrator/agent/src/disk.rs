@@ -44,10 +44,12 @@ pub(crate) fn usage_of(config: &AgentConfig, pod: &PodRef) -> DiskUsage {
     for (name, path) in entries(&folder.join("containers")) {
         // The folder of an instance: `<container>.<attempt>`, and names of containers have no dots.
         let container = name.split('.').next().unwrap_or_default().to_owned();
-        *usage.containers.entry(container).or_default() += walk.bytes_of(&path);
+        let total = usage.containers.entry(container).or_default();
+        *total = total.saturating_add(walk.bytes_of(&path));
     }
     for (container, path) in entries(&config.pod_log_dir(&pod.namespace, &pod.name, &pod.uid)) {
-        *usage.containers.entry(container).or_default() += walk.bytes_of(&path);
+        let total = usage.containers.entry(container).or_default();
+        *total = total.saturating_add(walk.bytes_of(&path));
     }
     for (volume, path) in entries(&folder.join("volumes")) {
         usage.volumes.insert(volume, walk.bytes_of(&path));
@@ -84,7 +86,7 @@ impl Walk {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let top = openat(CWD, folder, flags, Mode::empty()).and_then(Dir::new);
         let mut open: Vec<Dir> = top.into_iter().collect();
-        let mut bytes = 0;
+        let mut bytes = 0_u64;
         while let Some(here) = open.last_mut() {
             let Some(Ok(entry)) = here.read() else {
                 open.pop();
@@ -103,7 +105,7 @@ impl Walk {
             else {
                 continue;
             };
-            bytes += self.count(&stat);
+            bytes = bytes.saturating_add(self.count(&stat));
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 match enter(here, name) {
                     Ok(_) if open.len() == DEPTH_MAX => self.gave_up = true,
@@ -116,7 +118,7 @@ impl Walk {
     }
 
     fn count(&mut self, stat: &Stat) -> u64 {
-        self.files += 1;
+        self.files = self.files.saturating_add(1);
         let is_folder = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
         if !is_folder && stat.st_nlink > 1 && !self.linked.insert((stat.st_dev, stat.st_ino)) {
             return 0;

@@ -43,7 +43,7 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
             tracing::warn!(pod = uid, message = verdict.message, "a pod has to leave for the disk");
             pods.evict(&uid, verdict);
         }
-        wait = LOOK.max(began.elapsed() * REST);
+        wait = LOOK.max(began.elapsed().saturating_mul(REST));
     }
 }
 

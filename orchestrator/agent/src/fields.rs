@@ -83,7 +83,7 @@ pub(crate) fn resource(
         Some(given) => i128::from(given.milli_value()),
         None if selector.resource.starts_with("requests.") => 0,
         None if name == "cpu" => i128::from(facts.allocatable.0),
-        None if name == "memory" => i128::from(facts.allocatable.1) * 1000,
+        None if name == "memory" => i128::from(facts.allocatable.1).saturating_mul(1000),
         None => 0,
     };
     let divisor = selector.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0).ok());
@@ -92,7 +92,7 @@ pub(crate) fn resource(
         None => 1000,
     };
     let (whole, rest) = (milli.div_euclid(divisor), milli.rem_euclid(divisor));
-    Ok((whole + i128::from(rest > 0)).to_string())
+    Ok(whole.saturating_add(i128::from(rest > 0)).to_string())
 }
 
 /// `name['key']` as name and key.

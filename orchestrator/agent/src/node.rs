@@ -90,18 +90,18 @@ impl Capacity {
     /// What all pods together may have. A tenth of the processes is left to the system.
     fn ceiling(&self, config: &AgentConfig) -> Ceiling {
         let memory_bytes = self.allocatable_memory_bytes(config);
-        Ceiling { memory_bytes, pids: self.pids / 10 * 9 }
+        Ceiling { memory_bytes, pids: (self.pids / 10).saturating_mul(9) }
     }
 
     /// How many processes and threads one pod may have: on a small machine half of what there is for all, so that no pod keeps
     /// all others from starting.
     pub(crate) fn pod_pids(&self) -> Option<u64> {
-        let all = self.pids / 10 * 9;
+        let all = (self.pids / 10).saturating_mul(9);
         (all > 0).then_some(POD_PIDS_MAX.min(all / 2))
     }
 
     pub(crate) fn allocatable_cpu_milli(&self, config: &AgentConfig) -> u64 {
-        (self.cpus * 1000).saturating_sub(config.reserved.cpu_milli)
+        self.cpus.saturating_mul(1000).saturating_sub(config.reserved.cpu_milli)
     }
 
     pub(crate) fn allocatable_memory_bytes(&self, config: &AgentConfig) -> u64 {
@@ -120,11 +120,11 @@ impl Capacity {
             ])
         };
         [
-            list(self.cpus * 1000, self.memory_bytes, self.storage_bytes),
+            list(self.cpus.saturating_mul(1000), self.memory_bytes, self.storage_bytes),
             list(
                 self.allocatable_cpu_milli(config),
                 self.allocatable_memory_bytes(config),
-                self.storage_bytes / 10 * 9,
+                (self.storage_bytes / 10).saturating_mul(9),
             ),
         ]
     }

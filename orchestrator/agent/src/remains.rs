@@ -24,7 +24,7 @@ pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
         while let Err(error) = clear_once(&host, &pod).await {
             tracing::warn!(%pod, error, "what is left of a deleted pod is yet to be removed");
             tokio::time::sleep(wait).await;
-            wait = AGAIN_LONGEST.min(wait * 2);
+            wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
         }
     });
 }

@@ -152,7 +152,7 @@ impl Removal {
     fn move_up(&mut self, name: CString) {
         let Some(top) = &self.top else { return };
         let moved = loop {
-            self.moved += 1;
+            self.moved = self.moved.saturating_add(1);
             let new = format!("moved-{}", self.moved);
             match renameat_with(&self.here, &name, top, &*new, RenameFlags::NOREPLACE) {
                 Err(Errno::EXIST) => {}

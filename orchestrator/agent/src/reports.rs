@@ -49,7 +49,7 @@ impl Reporter {
 
     /// Deletes the object after the last status.
     pub(crate) fn delete(&self) {
-        self.wanted.send_modify(|wanted| wanted.deletions += 1);
+        self.wanted.send_modify(|wanted| wanted.deletions = wanted.deletions.saturating_add(1));
     }
 }
 
@@ -79,7 +79,7 @@ async fn run(host: Arc<Host>, pod: PodRef, mut wanted: watch::Receiver<Wanted>, 
             Some(Err(SinkError::Unavailable(message))) => {
                 tracing::debug!(pod = %pod, message, "the pod's status waits for the API");
                 tokio::time::sleep(delay).await;
-                delay = (delay * 2).min(RETRY_LONGEST);
+                delay = delay.saturating_mul(2).min(RETRY_LONGEST);
                 continue;
             }
         }

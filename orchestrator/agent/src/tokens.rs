@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use podium_pod::{Answer, PodEvent};
+use podium_types::time::InstantExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -76,11 +77,15 @@ impl Tokens {
                 }
             },
         };
-        let old_at = Deadline::now().after((life / 5 * 4).min(OLD));
+        let old_at = Deadline::now()
+            .after(life.checked_div(5).unwrap_or_default().saturating_mul(4).min(OLD));
         // This node may not know yet of the key that has signed a new one.
         let waits = !is_new || self.source.is_void(&text);
-        let held =
-            Held { text: text.clone(), old_at, again_at: waits.then(|| Instant::now() + AGAIN) };
+        let held = Held {
+            text: text.clone(),
+            old_at,
+            again_at: waits.then(|| Instant::now().saturating_add(AGAIN)),
+        };
         self.held().entry(pod.uid.clone()).or_default().insert(wish.clone(), held);
         self.news.notify_one();
         Ok(text)
@@ -98,7 +103,7 @@ impl Tokens {
             let is_due =
                 |held: &Held| held.again_at.is_none_or(|at| at <= now) && self.is_old(held);
             let old = tokens.values_mut().filter(|held| is_due(held));
-            if old.map(|held| held.again_at = Some(now + AGAIN)).count() > 0 {
+            if old.map(|held| held.again_at = Some(now.saturating_add(AGAIN))).count() > 0 {
                 due.push(uid.clone());
             }
         }
@@ -125,7 +130,7 @@ impl Tokens {
 /// Has the volumes of pods brought up to date whose tokens are old, as long as there are `pods`.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     loop {
-        let latest = Instant::now() + LOOK;
+        let latest = Instant::now().saturating_add(LOOK);
         let wake = host.tokens.next().map_or(latest, |next| next.min(latest));
         // Whatever comes first: what is due is looked at in any case.
         let _ =

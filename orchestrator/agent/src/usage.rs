@@ -120,8 +120,10 @@ impl Gauge {
         let now = Instant::now();
         let mut load = group::load(path, self.host.now().wall)?;
         let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut earlier =
-            notes.iter().filter_map(|note| note.get(path)).map(|(at, used)| (now - *at, *used));
+        let mut earlier = notes
+            .iter()
+            .filter_map(|note| note.get(path))
+            .map(|(at, used)| (now.duration_since(*at), *used));
         if let Some((window, before)) = earlier.find(|(window, _)| *window >= PAUSE) {
             let used = load.cpu.usage_core_nano_seconds.checked_sub(before);
             load.cpu.usage_nano_cores =
@@ -184,7 +186,7 @@ impl Gauge {
             container.rootfs = part(both.saturating_sub(container.logs.used_bytes));
         }
         let all = usage.containers.values().chain(usage.volumes.values());
-        stats.ephemeral_storage = part(all.sum::<u64>() + usage.others);
+        stats.ephemeral_storage = part(all.copied().fold(usage.others, u64::saturating_add));
     }
 }
 

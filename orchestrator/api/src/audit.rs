@@ -148,9 +148,9 @@ impl Setup {
 impl Strangers {
     /// If one more may be written down: how many were left out before it.
     fn let_in(&mut self, now: Duration) -> Option<u64> {
-        let spent_until = self.spent_until.max(now) + STRANGER_INTERVAL;
-        if spent_until > now + STRANGER_INTERVAL * STRANGER_BURST {
-            self.left_out += 1;
+        let spent_until = self.spent_until.max(now).saturating_add(STRANGER_INTERVAL);
+        if spent_until > now.saturating_add(STRANGER_INTERVAL.saturating_mul(STRANGER_BURST)) {
+            self.left_out = self.left_out.saturating_add(1);
             return None;
         }
         self.spent_until = spent_until;

@@ -81,6 +81,7 @@ pub(crate) fn uid(random: u128) -> String {
 }
 
 /// The five characters that `generateName` gets: no vowels, so that they spell nothing.
+#[allow(clippy::arithmetic_side_effects, reason = "the radix is a constant")]
 pub(crate) fn suffix(random: u128) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let radix = ALPHABET.len() as u128;

@@ -82,7 +82,11 @@ fn due(mut shipped: Value, present: Option<Value>) -> Option<Value> {
     for (name, value) in object::annotations(&shipped) {
         object::set_annotation(&mut present, name, Some(value));
     }
-    object::set_annotation(&mut present, GENERATION, Some(&(generation + 1).to_string()));
+    object::set_annotation(
+        &mut present,
+        GENERATION,
+        Some(&generation.saturating_add(1).to_string()),
+    );
     present["spec"] = shipped["spec"].take();
     Some(present)
 }

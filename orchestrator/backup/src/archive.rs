@@ -82,7 +82,7 @@ pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<Places, BackupErro
         } else if length as usize > OBJECT_BYTES_MAX {
             return Err(unfit("one of its parts is too large"));
         }
-        let at = file.seek(SeekFrom::Current(length.into()))? - u64::from(length);
+        let at = file.seek(SeekFrom::Current(length.into()))?.saturating_sub(u64::from(length));
         places.insert(String::from_utf8_lossy(&name).into_owned(), (at, length as usize));
     }
 }

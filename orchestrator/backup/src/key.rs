@@ -132,7 +132,8 @@ fn deflate(contents: &[u8]) -> Option<Vec<u8>> {
 
 fn inflate(packed: &[u8]) -> Option<Vec<u8>> {
     let mut contents = Vec::new();
-    let mut unpacker = DeflateDecoder::new(packed).take(OBJECT_BYTES_MAX as u64 + 1);
+    let mut unpacker =
+        DeflateDecoder::new(packed).take((OBJECT_BYTES_MAX as u64).saturating_add(1));
     unpacker.read_to_end(&mut contents).ok().filter(|bytes| *bytes <= OBJECT_BYTES_MAX)?;
     Some(contents)
 }

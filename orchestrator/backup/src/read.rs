@@ -85,20 +85,20 @@ impl<'a> Reader<'a> {
                     return wrong(format!("{key} is no object"));
                 }
                 moving.rewrite(key, value)?;
-                read.records += 1;
+                read.records = read.records.saturating_add(1);
             }
         }
         if read.records != root.records {
             return wrong(format!("it has {} records of {}", read.records, root.records));
         }
         for volume in &root.volumes {
-            let (mut parts, mut count) = (self.parts(volume), 0);
+            let (mut parts, mut count) = (self.parts(volume), 0_u64);
             while let Some((at, data)) = parts.try_next().await? {
                 if at.saturating_add(data.len() as u64) > volume.bytes {
                     return wrong(format!("{} has bytes behind its end", volume.handle));
                 }
-                read.bytes += data.len() as u64;
-                count += 1;
+                read.bytes = read.bytes.saturating_add(data.len() as u64);
+                count = count.saturating_add(1);
             }
             if count != volume.chunks {
                 return wrong(format!("{} has {count} chunks of {}", volume.handle, volume.chunks));

@@ -85,7 +85,7 @@ impl<'a> Writer<'a> {
             let pack = key.starts_with("/registry/") && !key.starts_with(SECRETS);
             chunk.push((key, value));
             if ends {
-                root.records += chunk.len() as u64;
+                root.records = root.records.saturating_add(chunk.len() as u64);
                 let id = self.chunk(encode(&chunk).into(), pack).await?;
                 self.note(&mut index, 0, id).await?;
                 (chunk, bytes) = (Records::new(), 0);
@@ -167,7 +167,7 @@ impl<'a> Writer<'a> {
 
     async fn note(&mut self, index: &mut Index, at: u64, id: Id) -> Result<(), BackupError> {
         index.open.push((at, id));
-        index.chunks += 1;
+        index.chunks = index.chunks.saturating_add(1);
         if id.0[0] == 0 || index.open.len() >= PAGE_MAX {
             self.turn_page(index).await?;
         }
@@ -195,7 +195,7 @@ impl<'a> Writer<'a> {
     async fn send(&mut self, name: String, contents: Bytes, pack: bool) -> Result<(), BackupError> {
         let (key, sealed_as) = (self.key.clone(), name.clone());
         let sealed = aside(move || Ok(key.seal(&sealed_as, &contents, pack))).await?;
-        self.sent_bytes += sealed.len() as u64;
+        self.sent_bytes = self.sent_bytes.saturating_add(sealed.len() as u64);
         self.sink.put(&name, sealed).await
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::BoxFuture;
 use podium_api::expressions::{Access, Evaluation, Expressions, Stopped};
 use podium_types::object;
+use podium_types::time::InstantExt as _;
 use podium_types::validation::Cause;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -192,7 +193,7 @@ impl Shared {
         let mut idle = self.idle();
         idle.children.retain(|(_, since)| since.elapsed() < self.limits.idle);
         idle.is_watched = !idle.children.is_empty();
-        idle.children.first().map(|(_, since)| *since + self.limits.idle)
+        idle.children.first().map(|(_, since)| since.saturating_add(self.limits.idle))
     }
 }
 

@@ -128,7 +128,7 @@ fn collect(world: &World, object: &Object) -> Vec<Step> {
     if references.is_empty() {
         return Vec::new();
     }
-    let (mut solid, mut waiting) = (Vec::new(), 0);
+    let (mut solid, mut waiting) = (Vec::new(), 0_usize);
     for reference in references.iter() {
         match owner(world, object, reference) {
             Some(owner) if waits(owner) => waiting += 1,

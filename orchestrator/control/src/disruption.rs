@@ -114,7 +114,7 @@ fn plan(world: &World, object: &Object, budget: &PodDisruptionBudget, now: Now) 
                 pod.is_some_and(|pod| pod.active() && pod.ready() && selected(&pod.likeness))
             });
             let healthy = number(ready.saturating_sub(leaving.count()));
-            let spare = i64::from(healthy) - demand.healthy;
+            let spare = i64::from(healthy).saturating_sub(demand.healthy);
             let spare = if demand.expected > 0 { spare.max(0) } else { 0 };
             after.current_healthy = Some(healthy);
             after.desired_healthy = some(demand.healthy);
@@ -171,7 +171,7 @@ fn demand(
     Ok(match (&spec.max_unavailable, &spec.min_available) {
         (Some(most), _) => {
             let expected = replicas(world, tallies)?;
-            Demand { expected, healthy: (expected - of(most, expected)).max(0) }
+            Demand { expected, healthy: expected.saturating_sub(of(most, expected)).max(0) }
         }
         (None, Some(least @ IntOrString::Int(_))) => {
             let there = tallies.iter().map(|(_, tally)| tally.active + tally.terminating).sum();

@@ -274,5 +274,5 @@ pub fn elapsed(then: Timestamp, now: Now) -> Duration {
 #[must_use]
 pub fn rest_of(pause: Duration, then: Timestamp, now: Now) -> Option<Duration> {
     let is_over = now.wall.duration_since(then).unsigned_abs() >= pause;
-    (!is_over).then(|| pause - elapsed(then, now))
+    (!is_over).then(|| pause.saturating_sub(elapsed(then, now)))
 }

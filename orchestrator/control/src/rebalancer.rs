@@ -57,7 +57,7 @@ impl Controller for Rebalancer {
         let ages = returns.map(|since| elapsed(since, now)).filter(|age| *age < NOVELTY);
         match ages.max() {
             None => Plan::nothing(),
-            Some(age) if age < PROBATION => Plan::wait(PROBATION - age),
+            Some(age) if age < PROBATION => Plan::wait(PROBATION.saturating_sub(age)),
             Some(_) => look(world, now),
         }
     }
@@ -68,7 +68,7 @@ fn look(world: &World, now: Now) -> Plan {
     let all = world.all::<Deployment>().filter_map(|(_, it)| movable(world, it, now));
     let crowded: Vec<&Tally> = all.filter(|it| it.nodes().any(|(_, pods)| pods > 1)).collect();
     let turns = crowded.len().div_ceil(AT_ONCE).max(1);
-    let turn = (now.monotonic.as_secs() / PAUSE.as_secs()) as usize % turns;
+    let turn = now.monotonic.div_duration_f64(PAUSE) as usize % turns;
     for tally in crowded.into_iter().skip(turn * AT_ONCE).take(AT_ONCE) {
         let Some((pod, to)) = better_off(world, tally, now) else { continue };
         let (Some(object), Ok(())) = (world.object(&pod.key), allowance.take(world, pod)) else {

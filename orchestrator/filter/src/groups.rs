@@ -37,7 +37,7 @@ impl Groups {
 
     pub(crate) fn of(&mut self, wanted: Wanted) -> Group {
         let (group, _) = self.wanted.entry(format!("{wanted:?}")).or_insert_with(|| {
-            self.given += 1;
+            self.given = self.given.saturating_add(1);
             (Group(self.given), wanted)
         });
         self.asked.insert(*group);

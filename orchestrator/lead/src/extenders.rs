@@ -160,7 +160,7 @@ impl Asking<'_> {
         let said: BTreeMap<String, i64> = said.into_iter().map(|it| (it.host, it.score)).collect();
         for (node, points) in &mut advice.nodes {
             let given = said.get(&**node).map_or(0, |it| (*it).clamp(0, MOST_POINTS));
-            *points += extender.weight * given;
+            *points = points.saturating_add(extender.weight.saturating_mul(given));
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use podium_peer::Peers;
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
+use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, Step, object};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -85,7 +86,8 @@ async fn round(open: &mut BTreeMap<follow::Id, Open>, client: &SharedClient, pee
         if let Err(refusal) = note(client, name, &it.claim.key, &met).await {
             tracing::debug!(machine = %name, %refusal, "what is proven is not noted yet");
         }
-        (it.due, it.wait) = (Instant::now() + it.wait, WAIT_MOST.min(it.wait * 2));
+        (it.due, it.wait) =
+            (Instant::now().saturating_add(it.wait), WAIT_MOST.min(it.wait.saturating_mul(2)));
     });
     join_all(looks).await;
     sleep(WAIT_LEAST).await;

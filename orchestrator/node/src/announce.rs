@@ -193,7 +193,7 @@ impl Kernel {
     /// Tells it what is new, and the same again from time to time.
     async fn follow(&mut self, drawn: Drawn, standing: Standing, now: Duration) {
         let is_told = |(known, of, at): &(Drawn, Standing, Duration)| {
-            *known == drawn && *of == standing && now < *at + LOOK
+            *known == drawn && *of == standing && now < at.saturating_add(LOOK)
         };
         if self.told.as_ref().is_some_and(is_told) {
             return;

@@ -176,8 +176,9 @@ impl Authority {
         let last_of_its_line = roots.others.iter().map(|it| &it.key).find(|it| !it.leads_on());
         let root = last_of_its_line.unwrap_or(&roots.signer.key);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let until = OffsetDateTime::now_utc() + server::LIFE;
-        (parameters.not_before, parameters.not_after) = (beginning()?, until + server::GRACE);
+        let until = OffsetDateTime::now_utc().saturating_add(server::LIFE);
+        (parameters.not_before, parameters.not_after) =
+            (beginning()?, until.saturating_add(server::GRACE));
         let mut chain = vec![parameters.signed_by(&key, &root.issuer()?)?.der().clone()];
         chain.extend(root.lineage()?);
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));

@@ -305,10 +305,11 @@ pub(crate) async fn open_store(
     // Alone, nobody else can lead: there is nothing to be patient for. Who was alone once may have met others since.
     if options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty() {
         let factor = options.factor.max(1);
-        settings.timings.heartbeat *= factor;
-        settings.timings.election_min *= factor;
-        settings.timings.election_max *= factor;
-        settings.timings.request = settings.timings.request.max(settings.timings.election_max * 5);
+        settings.timings.heartbeat = settings.timings.heartbeat.saturating_mul(factor);
+        settings.timings.election_min = settings.timings.election_min.saturating_mul(factor);
+        settings.timings.election_max = settings.timings.election_max.saturating_mul(factor);
+        settings.timings.request =
+            settings.timings.request.max(settings.timings.election_max.saturating_mul(5));
     }
     let store = Store::<TokioRuntime>::open(settings, Arc::new(disk), way).await;
     Ok(Arc::new(store.context("open the store")?))

@@ -115,7 +115,9 @@ impl Keeper {
             held.send_if_modified(|known| std::mem::replace(known, until) != until);
             let now = (self.now)();
             // By a clock that has been set since, it may be wrong for another reason: it is over.
-            issued = issued.filter(|(_, then)| (now - *then).abs() < time::Duration::DAY);
+            issued = issued.filter(|(_, then)| {
+                now.unix_timestamp().abs_diff(then.unix_timestamp()) < 24 * 3600
+            });
             issued = issued.filter(|_| until.is_some_and(|until| renewal.is_due(until, now)));
             let age = issued.map(|(issued, _)| issued.elapsed());
             let due = until.is_none_or(|until| renewal.is_due_of_another(until, now, age));

@@ -124,7 +124,7 @@ pub(crate) async fn run(
     told: watch::Sender<Health>,
 ) -> ! {
     loop {
-        told.send_replace(judge(&checkup.look(PATIENCE * factor).await));
+        told.send_replace(judge(&checkup.look(PATIENCE.saturating_mul(factor)).await));
         let on_trial = {
             let slots = slots.borrow();
             slots.partition.is_some() && !slots.blessed

@@ -79,7 +79,7 @@ fn judge(result: &Result<(), Status>) -> Verdict {
 
 /// Makes them whenever this member leads, until all are made.
 pub(crate) async fn run(maker: Maker) {
-    let (mut attempt, mut wait) = (0, RETRY_MIN);
+    let (mut attempt, mut wait) = (0_u32, RETRY_MIN);
     loop {
         let standing = maker.pipeline.store().standing();
         if !standing.leads {
@@ -93,8 +93,8 @@ pub(crate) async fn run(maker: Maker) {
             Err(error) => tracing::debug!(%error, "the config's manifests wait for the store"),
         }
         tokio::time::sleep(wait).await;
-        attempt += 1;
-        wait = (wait * 2).min(RETRY_MAX);
+        attempt = attempt.saturating_add(1);
+        wait = wait.saturating_mul(2).min(RETRY_MAX);
     }
 }
 

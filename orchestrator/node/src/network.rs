@@ -103,11 +103,15 @@ impl Addresses {
 /// The first and last address for pods: not the network's, not the node's, not the broadcast address.
 fn bounds(range: Cidr) -> anyhow::Result<(u32, u32)> {
     let IpAddr::V4(network) = range.network().address else { bail!("{range} is not IPv4") };
-    let size = 1u32.checked_shl(32 - u32::from(range.prefix_length)).unwrap_or(u32::MAX);
+    let size =
+        1u32.checked_shl(32_u32.saturating_sub(u32::from(range.prefix_length))).unwrap_or(u32::MAX);
     if size < 4 {
         bail!("{range} has no room for pods");
     }
-    Ok((u32::from(network) + 2, u32::from(network) + (size - 2)))
+    Ok((
+        u32::from(network).saturating_add(2),
+        u32::from(network).saturating_add(size.saturating_sub(2)),
+    ))
 }
 
 /// A pod's address, and its twin if the cluster has IPv6.

@@ -37,6 +37,7 @@ use podium_init::slots::{Partition, SlotsError};
 use podium_peer::frame::FrameError;
 use podium_store::{FeatureLevel, Store, TokioRuntime};
 use podium_types::kind::resources;
+use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, OsImage, OsOrder, OsRefusal, OsSlot, OsStatus};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -148,8 +149,8 @@ impl Progress {
             }
         }
         (self.refusals, self.trouble) = (refusals, trouble);
-        self.pause = (self.pause * 2).clamp(RETRY_MIN, RETRY_MAX);
-        self.due = Some(Instant::now() + self.pause);
+        self.pause = self.pause.saturating_mul(2).clamp(RETRY_MIN, RETRY_MAX);
+        self.due = Some(Instant::now().saturating_add(self.pause));
     }
 }
 
@@ -495,5 +496,5 @@ pub(crate) fn free_memory_bytes() -> u64 {
             text.lines().filter_map(|line| line.strip_prefix(name)?.strip_suffix("kB"));
         values.next().and_then(|value| value.trim().parse().ok()).unwrap_or(0)
     };
-    1024 * kibibytes("MemAvailable:").min(kibibytes("MemTotal:") / 5)
+    kibibytes("MemAvailable:").min(kibibytes("MemTotal:") / 5).saturating_mul(1024)
 }

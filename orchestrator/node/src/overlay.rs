@@ -141,7 +141,7 @@ pub(crate) async fn run(mut following: Following) -> ! {
     let (mut has_machines, mut has_nodes) = (false, false);
     let mut peers = Peers::new(following.name.clone(), &following.config);
     let mut complaint = "it is not programmed yet".to_owned();
-    let mut refusals = 0;
+    let mut refusals = 0_u32;
     loop {
         let mut has_other_links = false;
         let is_news = tokio::select! {
@@ -177,7 +177,7 @@ pub(crate) async fn run(mut following: Following) -> ! {
         let programmed = program(&overlay, &following.dataplane, (own, network, ipv6), table).await;
         following.works.send_replace(programmed.is_ok());
         let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
-        refusals = if found.is_empty() { 0 } else { refusals + 1 };
+        refusals = if found.is_empty() { 0 } else { refusals.saturating_add(1) };
         if found != complaint || refusals == QUIET_TRIES {
             match refusals {
                 0 => tracing::info!(%revision, "the way to other nodes' pods is whole"),

@@ -26,7 +26,7 @@ pub(crate) async fn run(pipeline: Pipeline) -> ! {
         {
             tracing::warn!("a kind that comes with the image is missing: {}", status.message);
             tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(RETRY_MAX);
+            wait = wait.saturating_mul(2).min(RETRY_MAX);
             continue;
         }
         wait = RETRY_MIN;

@@ -75,7 +75,7 @@ impl Symptoms {
     /// Looks again and again; never returns. `found` also stirs when the disk fills or has room again, of which the Node tells by
     /// itself when it is looked at.
     pub(crate) async fn run(mut self, found: watch::Sender<Vec<Finding>>) -> ! {
-        let mut ticks = interval(LOOK * self.factor);
+        let mut ticks = interval(LOOK.saturating_mul(self.factor));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (partition, scratch) = self.state;
         let mut disk = Gauge::open(Path::new("/sys"), &partition, scratch, self.factor);

@@ -126,7 +126,7 @@ impl Book {
             entry.busy = false;
             entry.failures = if worked { 0 } else { entry.failures.saturating_add(1) };
             let doubled = least.saturating_mul(1 << entry.failures.min(16)).min(most);
-            entry.next = now + doubled.max(wait);
+            entry.next = now.saturating_add(doubled.max(wait));
         }
     }
 

@@ -123,7 +123,7 @@ fn set_length(frame: &mut [u8]) {
 
 /// Appends a frame of a number and bytes.
 pub(crate) fn append_numbered(buffer: &mut Vec<u8>, number: u64, bytes: &[u8]) {
-    buffer.extend_from_slice(&(8 + bytes.len() as u32).to_le_bytes());
+    buffer.extend_from_slice(&(bytes.len() as u32).saturating_add(8).to_le_bytes());
     buffer.extend_from_slice(&number.to_le_bytes());
     buffer.extend_from_slice(bytes);
 }

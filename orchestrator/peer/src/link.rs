@@ -123,9 +123,11 @@ async fn run(shared: Arc<Shared>, to: MemberId, mut calls: mpsc::Receiver<Call>)
             }
             Err(reason) => {
                 let pace = &shared.pace;
-                let wait = back_off.map_or(pace.retry_min, |it| it.wait * 2).min(pace.hello);
+                let wait =
+                    back_off.map_or(pace.retry_min, |it| it.wait.saturating_mul(2)).min(pace.hello);
                 let refusal = TransportError::Unreachable { to, reason: reason.clone() };
-                back_off = Some(BackOff { until: Instant::now() + wait, wait, reason });
+                let until = Instant::now().checked_add(wait).unwrap_or_else(Instant::now);
+                back_off = Some(BackOff { until, wait, reason });
                 let _ = first.answer.send(Err(refusal));
             }
         }
@@ -199,7 +201,7 @@ async fn write_calls(
     calls: &mut mpsc::Receiver<Call>,
     patience: Duration,
 ) -> FrameError {
-    let mut number = 0;
+    let mut number = 0_u64;
     let mut next = Some(first);
     let mut batch = Vec::new();
     loop {
@@ -216,7 +218,7 @@ async fn write_calls(
             if !answer.is_closed() {
                 frame::append_numbered(&mut batch, number, &message.bytes);
                 lock(pending).answers.insert(number, (Instant::now(), answer));
-                number += 1;
+                number = number.wrapping_add(1);
             }
             taken = if batch.len() < BATCH_BYTES { calls.try_recv().ok() } else { None };
         }
@@ -250,7 +252,7 @@ async fn read_answers(
 
 async fn watch_stall(pending: &Mutex<Pending>, patience: Duration) -> FrameError {
     loop {
-        tokio::time::sleep(patience / 4).await;
+        tokio::time::sleep(patience.checked_div(4).unwrap_or_default()).await;
         if lock(pending).is_stalled(patience) {
             return FrameError::Slow(patience);
         }
@@ -365,7 +367,8 @@ async fn read_within(
         let _lent = shared.budget.acquire_many(units).await;
         frame::read_body(incoming, length).await
     };
-    timeout(patience * 2, body).await.map_err(|_| FrameError::Slow(patience * 2))?
+    let limit = patience.saturating_mul(2);
+    timeout(limit, body).await.map_err(|_| FrameError::Slow(limit))?
 }
 
 impl Shared {

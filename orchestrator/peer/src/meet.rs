@@ -219,8 +219,8 @@ async fn ask(
             let request = Request::V1(application(shared, machine));
             frame::say(&mut secured.stream, &request, patience).await?;
             // A place takes some writes of the cluster.
-            let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, patience * 4).await?
-            {
+            let limit = patience.saturating_mul(4);
+            let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, limit).await? {
                 Reply::V1(ReplyV1::Joined(joined)) => Ok(*joined),
                 Reply::V1(ReplyV1::Refused(reason)) => Err(reason),
                 Reply::V1(ReplyV1::Accepted | ReplyV1::Hello(_)) => {
@@ -268,7 +268,7 @@ async fn answer(
     loop {
         // The other end says hello every second.
         let Request::V1(request) =
-            frame::hear(&mut secured.stream, FRAME_BYTES, patience * 2).await?;
+            frame::hear(&mut secured.stream, FRAME_BYTES, patience.saturating_mul(2)).await?;
         let reply = match request {
             RequestV1::Hello(hello) => {
                 let ports = hello.addresses.iter().map(SocketAddr::port).take(1);

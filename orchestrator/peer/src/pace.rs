@@ -34,6 +34,10 @@ impl Pace {
     /// Slower by a factor, except the hellos: more of them would not be lost on a slow machine.
     #[must_use]
     pub fn slower(self, factor: u32) -> Self {
-        Self { patience: self.patience * factor, connect: self.connect * factor, ..self }
+        Self {
+            patience: self.patience.saturating_mul(factor),
+            connect: self.connect.saturating_mul(factor),
+            ..self
+        }
     }
 }

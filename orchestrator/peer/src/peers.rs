@@ -245,7 +245,7 @@ impl Peers {
         self.shared.said.send_if_modified(|said| {
             let news = said.hello != hello;
             if news {
-                *said = Said { hello, count: said.count + 1 };
+                *said = Said { hello, count: said.count.saturating_add(1) };
             }
             news
         });
@@ -371,7 +371,7 @@ impl Drop for Peers {
 /// Tries what the book says.
 async fn dial(shared: Arc<Shared>) {
     let mut tasks = JoinSet::new();
-    let least = shared.pace.hello / 4;
+    let least = shared.pace.hello.checked_div(4).unwrap_or_default();
     loop {
         let now = shared.now();
         let due = {

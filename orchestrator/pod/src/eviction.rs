@@ -75,7 +75,7 @@ impl Disk {
 }
 
 fn part(whole: u64, percent: u64) -> u64 {
-    whole / 100 * percent
+    (whole / 100).saturating_mul(percent)
 }
 
 /// What a pod has on its node's disk.

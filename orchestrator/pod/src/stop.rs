@@ -59,7 +59,7 @@ impl PodLifecycle {
             return false;
         }
         let grace = self.pod_grace();
-        let patience = self.settings.withdraw_limit.min(grace / 2);
+        let patience = self.settings.withdraw_limit.min(grace.checked_div(2).unwrap_or_default());
         let gate = if self.is_ready() && !patience.is_zero() {
             out.push(PodCommand::WithdrawEndpoint);
             Gate::Withdrawing { until: now.monotonic.saturating_add(patience) }

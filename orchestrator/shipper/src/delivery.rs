@@ -145,9 +145,11 @@ impl Shipper {
             self.tallies.0.change(labels, |tally| {
                 was_troubled = std::mem::replace(&mut tally.is_troubled, sent.is_err());
                 match sent {
-                    Ok(()) => tally.sent += count as u64,
-                    Err(Failure::Final(_)) => tally.refused += count as u64,
-                    Err(Failure::Passing(_)) => tally.failures += 1,
+                    Ok(()) => tally.sent = tally.sent.saturating_add(count as u64),
+                    Err(Failure::Final(_)) => {
+                        tally.refused = tally.refused.saturating_add(count as u64);
+                    }
+                    Err(Failure::Passing(_)) => tally.failures = tally.failures.saturating_add(1),
                 }
             });
             match (&sent, was_troubled) {
@@ -164,7 +166,7 @@ impl Shipper {
                 return;
             }
             sleep(pause).await;
-            pause = RETRY.1.min(pause * 2);
+            pause = RETRY.1.min(pause.saturating_mul(2));
         }
     }
 }

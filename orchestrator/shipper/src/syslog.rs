@@ -107,6 +107,7 @@ fn unframe<'a>(frames: &mut &'a [u8]) -> Option<&'a str> {
 }
 
 /// A message for each line, each behind its length: nothing that a pod writes begins another.
+#[allow(clippy::arithmetic_side_effects, reason = "facility and severity are small constants")]
 pub(crate) fn messages(shipper: &Shipper, batch: &Batch) -> Vec<u8> {
     let mut frames = Vec::new();
     for (source, lines) in &batch.sources {

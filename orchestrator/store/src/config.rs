@@ -111,7 +111,8 @@ impl LogLimits {
     pub fn for_state(self, state_bytes: u64) -> Self {
         let grown = |limit: u64| {
             let bytes = u128::from(state_bytes.max(Self::SMALL_STATE_BYTES));
-            let grown = u128::from(limit) * bytes / u128::from(Self::SMALL_STATE_BYTES);
+            let grown =
+                u128::from(limit).saturating_mul(bytes).div_euclid(Self::SMALL_STATE_BYTES.into());
             u64::try_from(grown).unwrap_or(u64::MAX)
         };
         Self {

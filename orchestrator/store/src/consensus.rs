@@ -169,5 +169,5 @@ pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
         EntryPayload::Blank => 0,
         EntryPayload::Membership(_) => 1024,
     };
-    payload as u64 + 96
+    (payload as u64).saturating_add(96)
 }

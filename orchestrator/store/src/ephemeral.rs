@@ -46,7 +46,7 @@ impl EphemeralStore {
     }
 
     fn apply(&self, command: &Command) -> crate::state::Reply {
-        let index = self.index.fetch_add(1, Ordering::Relaxed) + 1;
+        let index = self.index.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         self.replica.apply(Position { term: 1, index }, Some(command))
     }
 

@@ -34,7 +34,7 @@ pub fn era(term: u64) -> u64 {
 
 /// The first term of the era that this member begins behind a term.
 pub(crate) fn founding_term(last: u64, member: MemberId) -> u64 {
-    (era(last) + 1 + member.0 % STEPS) << ELECTION_BITS
+    era(last).saturating_add(1).saturating_add(member.0 % STEPS) << ELECTION_BITS
 }
 
 /// How the sender of a message stands to this member.

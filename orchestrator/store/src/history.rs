@@ -83,7 +83,7 @@ impl History {
 
     /// The number that the next event gets.
     pub(crate) fn end(&self) -> u64 {
-        self.first + self.events.len() as u64
+        self.first.saturating_add(self.events.len() as u64)
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<&Arc<WatchEvent>> {
@@ -93,7 +93,8 @@ impl History {
 
     /// The number of the first event behind a revision.
     pub(crate) fn after(&self, revision: Revision) -> u64 {
-        self.first + self.events.partition_point(|event| event.revision <= revision) as u64
+        self.first
+            .saturating_add(self.events.partition_point(|event| event.revision <= revision) as u64)
     }
 
     /// Adds the events of one transaction, after which the state is `view`.
@@ -103,7 +104,7 @@ impl History {
             self.events.push_back(event.clone());
         }
         let last = self.checkpoints.back().map_or(self.first, |(number, _)| *number);
-        if self.end() >= last + CHECKPOINT_EVENTS {
+        if self.end() >= last.saturating_add(CHECKPOINT_EVENTS) {
             self.bytes += checkpoint_cost(view);
             self.checkpoints.push_back((self.end(), view.clone()));
         }
@@ -125,10 +126,12 @@ impl History {
     pub(crate) fn pop(&mut self) -> Option<(u64, Arc<WatchEvent>)> {
         let event = self.events.pop_front()?;
         let number = self.first;
-        self.first += 1;
+        self.first = self.first.saturating_add(1);
         self.bytes -= cost(&event);
         self.oldest = self.oldest.max(event.revision);
-        while let Some((_, view)) = self.checkpoints.pop_front_if(|(end, _)| *end <= number + 1) {
+        while let Some((_, view)) =
+            self.checkpoints.pop_front_if(|(end, _)| *end <= number.saturating_add(1))
+        {
             self.bytes -= checkpoint_cost(&view);
         }
         Some((number, event))

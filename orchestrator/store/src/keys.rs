@@ -239,7 +239,7 @@ impl Keys {
         mut written: v3::Keys,
         encryption: &Encryption,
     ) -> io::Result<()> {
-        written.sequence += 1;
+        written.sequence = written.sequence.saturating_add(1);
         let held = Held::new(written, encryption)?;
         places::save(file, place(&held.written)).await?;
         *self.held() = Some(held);

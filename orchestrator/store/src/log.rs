@@ -88,7 +88,7 @@ pub(crate) struct Memory {
 
 impl Memory {
     fn first_index(&self) -> u64 {
-        self.previous.map_or(0, |previous| previous.index + 1)
+        self.previous.map_or(0, |previous| previous.index.saturating_add(1))
     }
 
     pub(crate) fn last(&self) -> Option<Position> {
@@ -101,13 +101,14 @@ impl Memory {
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
-        self.bytes += entry_bytes(&entry);
+        self.bytes = self.bytes.saturating_add(entry_bytes(&entry));
         self.entries.push_back(entry);
     }
 
     pub(crate) fn truncate(&mut self, from: u64) {
         while self.entries.back().is_some_and(|entry| entry.log_id.index() >= from) {
-            self.bytes -= self.entries.pop_back().as_ref().map_or(0, entry_bytes);
+            self.bytes =
+                self.bytes.saturating_sub(self.entries.pop_back().as_ref().map_or(0, entry_bytes));
         }
         if self.flushed.is_some_and(|flushed| flushed.index >= from) {
             self.flushed = self.last();
@@ -142,7 +143,8 @@ impl Memory {
 
     pub(crate) fn purge(&mut self, upto: Position) {
         while self.entries.front().is_some_and(|entry| entry.log_id.index() <= upto.index) {
-            self.bytes -= self.entries.pop_front().as_ref().map_or(0, entry_bytes);
+            self.bytes =
+                self.bytes.saturating_sub(self.entries.pop_front().as_ref().map_or(0, entry_bytes));
         }
         self.previous = self.previous.max(Some(upto));
     }
@@ -221,7 +223,7 @@ impl<R: AsyncRuntime> Log<R> {
             if left <= bytes {
                 break;
             }
-            left -= entry_bytes(entry);
+            left = left.saturating_sub(entry_bytes(entry));
             last = Some(entry.log_id.index());
         }
         last

@@ -36,7 +36,7 @@ impl Revision {
     /// The revision that the next committed transaction gets.
     #[must_use]
     pub fn next(self) -> Self {
-        Self(self.0 + 1)
+        Self(self.0.saturating_add(1))
     }
 }
 

@@ -43,7 +43,7 @@ const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Adds to a snapshot's file.
 pub(crate) async fn append(file: &dyn DiskFile, offset: u64, bytes: Bytes) -> io::Result<()> {
-    let end = offset + bytes.len() as u64;
+    let end = offset.saturating_add(bytes.len() as u64);
     file.write(offset, bytes).await?;
     if end / SYNC_BYTES > offset / SYNC_BYTES { file.sync().await } else { Ok(()) }
 }
@@ -313,7 +313,7 @@ impl<'a> Output<'a> {
         let bytes = Bytes::from(std::mem::take(&mut self.pending));
         self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
         let offset = self.offset;
-        self.offset += bytes.len() as u64;
+        self.offset = self.offset.saturating_add(bytes.len() as u64);
         append(&**self.file, offset, bytes).await
     }
 }

@@ -132,7 +132,7 @@ impl State {
     /// store may have given out behind the last one known here must not come to mean something else.
     pub(crate) fn enter(&mut self, at: Position, members: Arc<Membership>) {
         if self.applied.is_some_and(|before| era(before.term) < era(at.term)) {
-            self.view.revision = Revision(self.view.revision.0 + FOUNDING_GAP);
+            self.view.revision = Revision(self.view.revision.0.saturating_add(FOUNDING_GAP));
             self.compacted = self.view.revision;
         }
         self.membership = members;
@@ -254,7 +254,7 @@ impl State {
             value: value.clone(),
             create_revision: previous.map_or(revision, |record| record.create_revision),
             mod_revision: revision,
-            version: previous.map_or(0, |record| record.version) + 1,
+            version: previous.map_or(0, |record| record.version).saturating_add(1),
         });
         self.place(revision, record)
     }

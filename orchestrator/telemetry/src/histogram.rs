@@ -35,7 +35,7 @@ impl Histogram {
     /// So many have each taken so long.
     pub fn note(&mut self, time: Duration, count: u32) {
         let bucket = BOUNDS.partition_point(|(bound, _)| *bound < time.as_micros());
-        self.buckets[bucket] += u64::from(count);
+        self.buckets[bucket] = self.buckets[bucket].saturating_add(u64::from(count));
         self.sum = self.sum.saturating_add(time.saturating_mul(count));
     }
 

@@ -51,10 +51,10 @@ impl Page {
 
     /// The same of a histogram.
     pub fn times(&mut self, labels: &Labels<'_>, times: &Histogram) {
-        let (own, mut below) = (labels.iter().copied(), 0);
+        let (own, mut below) = (labels.iter().copied(), 0_u64);
         let bounds = BOUNDS.iter().map(|(_, text)| *text).chain(["+Inf"]);
         for (bound, count) in bounds.zip(times.buckets) {
-            below += count;
+            below = below.saturating_add(count);
             self.sample("_bucket", own.clone().chain([("le", bound)]), below as f64);
         }
         self.sample("_sum", own.clone(), times.sum.as_secs_f64());

@@ -64,7 +64,8 @@ impl Spans {
             None if per_million == 0 => return None,
             None => {
                 let trace = random().max(1);
-                (trace % u128::from(MILLION) < u128::from(per_million)).then_some((trace, None))?
+                (trace.checked_rem(MILLION.into())? < u128::from(per_million))
+                    .then_some((trace, None))?
             }
         };
         Some(Ids { trace, span: (random() as u64).max(1), parent })
@@ -75,7 +76,7 @@ impl Spans {
         let mut waiting = self.waiting();
         match waiting.per_million {
             Some(_) if waiting.spans.len() < MOST_WAITING => waiting.spans.push(span),
-            Some(_) => waiting.dropped += 1,
+            Some(_) => waiting.dropped = waiting.dropped.saturating_add(1),
             None => {}
         }
     }

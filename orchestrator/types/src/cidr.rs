@@ -24,6 +24,10 @@ pub struct CidrError(String);
 impl Cidr {
     /// The range around an address. A prefix that leaves fewer than four addresses counts as one that leaves four.
     #[must_use]
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
+    )]
     pub fn new(address: impl Into<IpAddr>, prefix: u8) -> Self {
         let address = address.into();
         let prefix = prefix.min(width(address) - FEWEST_HOST_BITS);
@@ -83,6 +87,10 @@ impl Cidr {
 
     /// The place of the last address that is given to somebody who names none: of a vast range, four billion are enough.
     #[must_use]
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
+    )]
     pub fn last_offset(self) -> u32 {
         u32::try_from(self.hosts()).unwrap_or(u32::MAX) - 1
     }
@@ -90,6 +98,10 @@ impl Cidr {
     /// What an IPv4 range is called in this IPv6 one: its 32 bits are the last ones, as in RFC 6052. Nothing if the families are
     /// others, or there is no room for them.
     #[must_use]
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
+    )]
     pub fn twin(self, of: Self) -> Option<Self> {
         let fits = self.is_ipv6() && !of.is_ipv6() && self.prefix <= LONGEST_TWIN_PREFIX;
         let base = like(self.base, bits(self.base) | bits(of.base));
@@ -97,6 +109,10 @@ impl Cidr {
     }
 
     /// The bits behind the prefix, all set.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
+    )]
     fn hosts(self) -> u128 {
         u128::MAX >> (128 - (width(self.base) - self.prefix))
     }
@@ -124,6 +140,10 @@ fn like(other: IpAddr, bits: u128) -> IpAddr {
 impl FromStr for Cidr {
     type Err = CidrError;
 
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
+    )]
     fn from_str(text: &str) -> Result<Self, CidrError> {
         let error = || CidrError(text.to_owned());
         let (address, prefix) = text.split_once('/').ok_or_else(error)?;

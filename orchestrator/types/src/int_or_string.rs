@@ -19,7 +19,7 @@ pub fn resolve(value: &Value, total: i64, rounding: Rounding) -> Option<i64> {
     }
     let part = percentage(value)?.checked_mul(total)?;
     Some(match rounding {
-        Rounding::Up => part.div_euclid(100) + i64::from(part.rem_euclid(100) != 0),
+        Rounding::Up => part.div_euclid(100).saturating_add(i64::from(part.rem_euclid(100) != 0)),
         Rounding::Down => part.div_euclid(100),
     })
 }

@@ -5,6 +5,11 @@
 //! and what is beyond ±(2⁶³−1) is cut to it, as in Kubernetes. It is printed in canonical form: the largest suffix of its
 //! own family that leaves no fraction.
 
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "amounts are clamped to 93 bits, and computed in `i128`"
+)]
+
 mod parse;
 mod print;
 

@@ -48,7 +48,7 @@ fn update_main(definition: &Definition, new: &mut Value, old: &Value) {
             keep(map_of(new), old, "spec");
         }
         let more = i64::from(definition.rules.needs_action(&wanted, &before));
-        Some((object::generation(old).max(1) + more).into())
+        Some(object::generation(old).max(1).saturating_add(more).into())
     } else {
         Some(at(old, &["metadata", "generation"]).clone()).filter(|value| !value.is_null())
     };

@@ -111,7 +111,7 @@ pub(crate) fn is_none(amount: &Value) -> bool {
 
 /// Pods are called by this name and a number below `end`, and that has to be the name of a host.
 pub(crate) fn numbered_hosts(report: &mut Report, name: &str, end: i64) {
-    let last = format!("{name}-{}", end - 1);
+    let last = format!("{name}-{}", end.saturating_sub(1));
     if end > 0 && !name.is_empty() && !crate::names::dns_label(&last).is_empty() {
         let detail = format!("its pod {last} would not have a valid host name");
         report.invalid(&Path::Root.child("metadata").child("name"), name, &detail);

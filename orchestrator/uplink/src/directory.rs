@@ -70,7 +70,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<D
             });
             let count = u32::try_from(sender.borrow().len()).unwrap_or(u32::MAX);
             if has_changed {
-                tokio::time::sleep(PAUSE_EACH * count).await;
+                tokio::time::sleep(PAUSE_EACH.saturating_mul(count)).await;
             }
         }
     });

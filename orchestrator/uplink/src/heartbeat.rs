@@ -286,7 +286,7 @@ impl Heart {
         let mut tasks = JoinSet::new();
         let mut ticks = interval(timings.beat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (started, mut left_out) = (self.board.now(), 0);
+        let (started, mut left_out) = (self.board.now(), 0_u32);
         loop {
             ticks.tick().await;
             let voters = self.voters.borrow_and_update().clone();
@@ -308,7 +308,7 @@ impl Heart {
             while tasks.try_join_next().is_some() {}
             // It is made all the same: a board that is not asked in time takes its node for stalled.
             let beat = self.board.beat(*self.ready.borrow());
-            left_out += 1;
+            left_out = left_out.saturating_add(1);
             if left_out >= self.board.progress.beats_apart() || voters.contains(self.board.name()) {
                 say.send_replace(Some(beat));
                 left_out = 0;

@@ -17,6 +17,7 @@ use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Node, Pod};
 use podium_types::kind::resources;
+use podium_types::time::InstantExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -171,7 +172,8 @@ impl Telling<'_> {
         sleep_until(self.next).await;
         // The sender is in what is borrowed.
         let _ = self.own.changed().await;
-        self.next = Instant::now() + PAUSE_EACH * self.progress.machines();
+        self.next =
+            Instant::now().saturating_add(PAUSE_EACH.saturating_mul(self.progress.machines()));
         *self.own.borrow_and_update()
     }
 

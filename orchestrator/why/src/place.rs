@@ -116,7 +116,9 @@ impl<'a> Inquiry<'a> {
 
     /// Whether a time is known, and no more than so many seconds ago.
     pub(crate) fn is_within(&self, seconds: i64, time: Option<Timestamp>) -> bool {
-        time.is_some_and(|time| self.look.now.as_second() - time.as_second() <= seconds)
+        time.is_some_and(|time| {
+            self.look.now.as_second().saturating_sub(time.as_second()) <= seconds
+        })
     }
 
     /// Waiting for so many seconds from then on, and a warning later.

@@ -171,7 +171,7 @@ fn lasting(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
     } else {
         let own = of(place.pods(), &about.kind, &about.name);
         if wanted > active(own) {
-            refusal = refused(place, about, object, wanted - active(own));
+            refusal = refused(place, about, object, wanted.saturating_sub(active(own)));
         }
         pods.extend(own);
     }
@@ -190,7 +190,7 @@ fn lasting(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
     if found.is_empty() && ready < wanted {
         let waits = Finding::waiting(Reason::Starting, "the others are about to be made");
         found.push(Trouble {
-            affected: wanted - ready,
+            affected: wanted.saturating_sub(ready),
             ..waits.told(about, &format!("{about} {has}"))
         });
     }

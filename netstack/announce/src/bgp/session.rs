@@ -77,7 +77,7 @@ impl Session {
     /// When [`Session::advance`] has something to do, if nothing comes before.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
-        let silent = self.heard + self.hold?;
+        let silent = self.heard.saturating_add(self.hold?);
         Some(self.next_keepalive().map_or(silent, |due| due.min(silent)))
     }
 
@@ -105,7 +105,7 @@ impl Session {
     /// # Errors
     /// The router has been silent for too long.
     pub fn advance(&mut self, routes: &Routes, now: Duration) -> Result<(), Ending> {
-        if self.hold.is_some_and(|hold| now >= self.heard + hold) {
+        if self.hold.is_some_and(|hold| now >= self.heard.saturating_add(hold)) {
             return Err(self.end(Ending::Silent));
         }
         if self.next_keepalive().is_some_and(|due| now >= due) {
@@ -164,7 +164,9 @@ impl Session {
     }
 
     fn next_keepalive(&self) -> Option<Duration> {
-        self.hold.filter(|_| self.state != State::OpenSent).map(|hold| self.spoke + hold / 3)
+        self.hold
+            .filter(|_| self.state != State::OpenSent)
+            .map(|hold| self.spoke.saturating_add(hold.checked_div(3).unwrap_or_default()))
     }
 
     fn keep_alive(&mut self, now: Duration) {

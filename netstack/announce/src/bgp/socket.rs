@@ -38,6 +38,10 @@ pub async fn speak(
     }
 }
 
+#[allow(
+    clippy::arithmetic_side_effects,
+    reason = "the wake time is at most one 16-bit hold time ahead"
+)]
 async fn converse(
     peer: Peer,
     routes: &mut watch::Receiver<Routes>,

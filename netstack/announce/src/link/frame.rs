@@ -34,6 +34,6 @@ fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes);
     !words.fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(word);
-        sum + u16::from(carry)
+        sum.saturating_add(u16::from(carry))
     })
 }

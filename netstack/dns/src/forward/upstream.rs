@@ -62,7 +62,7 @@ struct Open<'a>(&'a Remote);
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        lock(&self.0.state).open -= 1;
+        lock(&self.0.state).open = lock(&self.0.state).open.saturating_sub(1);
     }
 }
 
@@ -97,7 +97,7 @@ impl Remote {
             address: self.address,
             domains: vec![domain.to_owned()],
             asked: state.asked,
-            unanswered: state.asked.saturating_sub(state.answered + state.open),
+            unanswered: state.asked.saturating_sub(state.answered.saturating_add(state.open)),
             silent_since: state.silent_since,
             loops: state.loops,
         }
@@ -107,15 +107,15 @@ impl Remote {
     pub(super) async fn ask(&self, key: &Key, recursive: bool, limit: Duration) -> Option<Said> {
         let open = {
             let mut state = lock(&self.state);
-            state.asked += 1;
-            state.open += 1;
+            state.asked = state.asked.saturating_add(1);
+            state.open = state.open.saturating_add(1);
             Open(self)
         };
         let asked = tokio::time::timeout(limit, exchange::ask(self.address, key, recursive));
         let said = asked.await.ok()?.ok()?;
         {
             let mut state = lock(&self.state);
-            state.answered += 1;
+            state.answered = state.answered.saturating_add(1);
             state.rounds_unheard = 0;
             if state.silent_since.take().is_some() {
                 tracing::info!(server = %self.address, "a name server answers again");

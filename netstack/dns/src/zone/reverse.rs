@@ -18,7 +18,7 @@ pub(super) fn address(name: &str) -> Option<IpAddr> {
         let backwards: Ipv4Addr = backwards.parse().ok()?;
         return Some(Ipv4Addr::from_bits(backwards.to_bits().swap_bytes()).into());
     }
-    let (mut bits, mut count) = (0_u128, 0);
+    let (mut bits, mut count) = (0_u128, 0_usize);
     for label in below(name, V6)?.rsplit('.') {
         let &[digit] = label.as_bytes() else { return None };
         bits = (bits << 4) | u128::from(char::from(digit).to_digit(16)?);

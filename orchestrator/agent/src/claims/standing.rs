@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_types::time::InstantExt as _;
 use tokio::time::Instant;
 
 use super::record::{Done, Record};
@@ -159,13 +160,15 @@ impl Standing {
         let (wait, setback) = match outcome {
             Ok(wait) => (wait, None),
             Err(obstacle) => {
-                let wait = before.map_or(AGAIN_FIRST, |(_, wait)| AGAIN_LONGEST.min(wait * 2));
+                let wait = before
+                    .map_or(AGAIN_FIRST, |(_, wait)| AGAIN_LONGEST.min(wait.saturating_mul(2)));
                 (Some(wait), Some((obstacle, wait)))
             }
         };
         let is_repeated = setback.is_some() || matches!(step, Step::Tend(_));
         let wait = if self.outdated && is_repeated { Some(Duration::ZERO) } else { wait };
-        self.appointments.extend(wait.map(|wait| (step, Appointment { at: now + wait, setback })));
+        self.appointments
+            .extend(wait.map(|wait| (step, Appointment { at: now.saturating_add(wait), setback })));
         self.leaving.retain(|uid| self.record.users.contains_key(uid));
         let is_deserted = self.is_deserted();
         self.appointments.retain(|step, _| match step {

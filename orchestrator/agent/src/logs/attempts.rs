@@ -28,7 +28,8 @@ pub(crate) fn thin_out(folder: &Path, keep_from: u32, now: SystemTime) {
         let facts: Vec<_> = files.iter().filter_map(|file| file.metadata().ok()).collect();
         let bytes = facts.iter().map(fs::Metadata::len).sum::<u64>();
         let written = facts.iter().filter_map(|it| it.modified().ok()).max();
-        let is_young = written.is_some_and(|at| now < at + KEPT_FOR);
+        let is_young =
+            written.is_some_and(|at| now.duration_since(at).unwrap_or_default() < KEPT_FOR);
         match room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| is_young && bytes > 0) {
             Some(left) => room_bytes = left,
             // What is left goes with the pod.

@@ -90,17 +90,17 @@ fn tail_offset(path: &Path, count: u64) -> io::Result<(u64, u64)> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     let mut buffer = vec![0; 64 << 10];
-    let (mut end, mut seen) = (length, 0);
+    let (mut end, mut seen) = (length, 0_u64);
     while end > 0 {
         let size = end.min(64 << 10);
-        let start = end - size;
+        let start = end.saturating_sub(size);
         file.seek(SeekFrom::Start(start))?;
         let chunk = buffer.get_mut(..usize::try_from(size).unwrap_or(0)).unwrap_or_default();
         file.read_exact(chunk)?;
-        for (after, byte) in (start + 1..=end).rev().zip(chunk.iter().rev()) {
+        for (after, byte) in (start.saturating_add(1)..=end).rev().zip(chunk.iter().rev()) {
             // The line end at the very end closes the last line, and begins none.
             if *byte == b'\n' && after != length {
-                seen += 1;
+                seen = seen.saturating_add(1);
                 if seen == count {
                     return Ok((after, count));
                 }
@@ -108,5 +108,5 @@ fn tail_offset(path: &Path, count: u64) -> io::Result<(u64, u64)> {
         }
         end = start;
     }
-    if count == 0 { Ok((length, 0)) } else { Ok((0, seen + u64::from(length > 0))) }
+    if count == 0 { Ok((length, 0)) } else { Ok((0, seen.saturating_add(u64::from(length > 0)))) }
 }

@@ -56,7 +56,7 @@ impl Format {
                     *left = 0;
                     return Progress::LimitReached;
                 }
-                *left -= written;
+                *left = left.saturating_sub(written);
             }
         }
         Progress::More

@@ -35,7 +35,11 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
 /// The memory of a group that the kernel cannot take back: all but its caches.
 pub(crate) fn held_bytes(group: &Path) -> u64 {
     let (all, of) = memory_of(group);
-    all.saturating_sub(of("active_file") + of("inactive_file") + of("slab_reclaimable"))
+    all.saturating_sub(
+        of("active_file")
+            .saturating_add(of("inactive_file"))
+            .saturating_add(of("slab_reclaimable")),
+    )
 }
 
 /// The bytes that a group uses, and the counters of its `memory.stat` by their names.
@@ -44,7 +48,10 @@ fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
     let stat = read("memory.stat");
     let of = move |name: &str| counter(&stat, name).unwrap_or_default();
     // The root has no such file.
-    let all = read("memory.current").trim().parse().unwrap_or_else(|_| of("anon") + of("file"));
+    let all = read("memory.current")
+        .trim()
+        .parse()
+        .unwrap_or_else(|_| of("anon").saturating_add(of("file")));
     (all, of)
 }
 

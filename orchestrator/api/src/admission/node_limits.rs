@@ -123,12 +123,12 @@ struct Budget {
 impl Budget {
     /// Takes one, or says how long to wait for it.
     fn spend(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
-        let missing = self.whole_at.saturating_sub(now) + rate.interval;
-        let most = rate.interval * rate.burst;
+        let missing = self.whole_at.saturating_sub(now).saturating_add(rate.interval);
+        let most = rate.interval.saturating_mul(rate.burst);
         if missing > most {
-            return Err(missing - most);
+            return Err(missing.saturating_sub(most));
         }
-        self.whole_at = now + missing;
+        self.whole_at = now.saturating_add(missing);
         Ok(())
     }
 }

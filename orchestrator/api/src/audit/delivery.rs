@@ -87,7 +87,7 @@ impl Auditor {
             if timeout(pause, closed.wait_for(|closed| *closed)).await.is_ok() {
                 return false;
             }
-            pause = PAUSE_MAX.min(pause * 2);
+            pause = PAUSE_MAX.min(pause.saturating_mul(2));
             let Some(setup) = self.setup() else { return false };
             let Some(heir) = setup.sinks.iter().find(|it| it.place() == sink.place()) else {
                 return false;

@@ -45,12 +45,12 @@ pub(super) fn append(folder: &Path, room: Room, lines: &[Bytes]) -> io::Result<(
     let numbers = numbers(folder)?;
     let mut number = numbers.last().copied().unwrap_or(1);
     let (mut file, mut bytes) = open(folder, number)?;
-    if bytes > 0 && bytes + text.len() as u64 > room.file_bytes {
-        number += 1;
+    if bytes > 0 && bytes.saturating_add(text.len() as u64) > room.file_bytes {
+        number = number.saturating_add(1);
         (file, bytes) = open(folder, number)?;
     }
     // Before the write: that makes room on a full disk.
-    for old in numbers.into_iter().filter(|old| number - old > room.backups) {
+    for old in numbers.into_iter().filter(|old| number.saturating_sub(*old) > room.backups) {
         fs::remove_file(path(folder, old))?;
     }
     // Half a line would spoil the next one. If this fails too, `open` sees to it.
@@ -63,13 +63,13 @@ fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
         OpenOptions::new().read(true).append(true).create(true).open(path(folder, number))?;
     let (bytes, mut last) = (file.metadata()?.len(), [b'\n']);
     if bytes > 0 {
-        file.read_exact_at(&mut last, bytes - 1)?;
+        file.read_exact_at(&mut last, bytes.saturating_sub(1))?;
     }
     if last == [b'\n'] {
         return Ok((file, bytes));
     }
     file.write_all(b"\n")?;
-    Ok((file, bytes + 1))
+    Ok((file, bytes.saturating_add(1)))
 }
 
 /// With their lengths. What is open can be read to its end, whatever goes meanwhile.

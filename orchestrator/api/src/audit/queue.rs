@@ -107,7 +107,7 @@ impl Queue {
 
     /// They are lost. That is said whenever the sum has doubled, and by the next event that finds room.
     pub(super) fn count_dropped(&mut self, sink: &Sink, events: usize) {
-        self.dropped += events as u64;
+        self.dropped = self.dropped.saturating_add(events as u64);
         if self.dropped >= self.said.saturating_mul(2) {
             self.said = self.dropped;
             tracing::warn!(sink = sink.name(), so_far = self.dropped, "audit events are dropped");

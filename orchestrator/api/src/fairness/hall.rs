@@ -94,7 +94,7 @@ impl Hall {
         for (name, terms) in levels {
             let level = self.levels.entry(Arc::clone(name)).or_default();
             level.terms = *terms;
-            level.nominal = (self.seats * terms.shares).div_ceil(shares).max(1);
+            level.nominal = self.seats.saturating_mul(terms.shares).div_ceil(shares).max(1);
         }
         self.call(now);
     }
@@ -188,8 +188,9 @@ impl Hall {
         let lent: u64 = self.levels.values().map(Level::lends).sum();
         let borrowed: u64 = self.levels.values().map(Level::borrowed).sum();
         let turns = self.levels.values().filter(|level| level.waiting > 0).filter_map(|level| {
-            let offered = lent.saturating_sub(borrowed - level.borrowed());
-            Some((level.used * 1000 / level.nominal, level.next(level.capacity(offered))?.ticket))
+            let offered = lent.saturating_sub(borrowed.saturating_sub(level.borrowed()));
+            let load = level.used.saturating_mul(1000).checked_div(level.nominal)?;
+            Some((load, level.next(level.capacity(offered))?.ticket))
         });
         turns.min().map(|(_, ticket)| ticket)
     }

@@ -69,7 +69,7 @@ impl Level {
     /// How many seats it may have while others have so many for it.
     pub(super) fn capacity(&self, offered: u64) -> u64 {
         let most = self.terms.borrowing_percent.map_or(offered, |it| percent(self.nominal, it));
-        self.nominal + most.min(offered)
+        self.nominal.saturating_add(most.min(offered))
     }
 
     /// Puts a request into the shortest queue of its flow. The widest takes just over half of the level: two of them never run at
@@ -81,7 +81,7 @@ impl Level {
         };
         let hand = deal(flow, self.terms.queues, self.terms.hand);
         let index = hand.into_iter().min_by_key(load).unwrap_or_default();
-        let width = width.clamp(1, self.nominal / 2 + 1);
+        let width = width.clamp(1, (self.nominal / 2).saturating_add(1));
         let queue = self.queues.entry(index).or_default();
         if queue.waiting.is_empty() {
             queue.served = queue.served.max(self.clock);
@@ -101,14 +101,14 @@ impl Level {
     pub(super) fn next(&self, capacity: u64) -> Option<Place> {
         let first = self.first(|_| true)?;
         // Wide ones keep a thread busy, and more seats make no more threads. One is let in whatever its level has become since it came.
-        let widely = self.used_widely + first.width;
+        let widely = self.used_widely.saturating_add(first.width);
         let is_too_wide = first.width > 1 && widely > self.nominal;
-        if self.used == 0 || (self.used + first.width <= capacity && !is_too_wide) {
+        if self.used == 0 || (self.used.saturating_add(first.width) <= capacity && !is_too_wide) {
             return Some(first);
         }
         // Narrow ones go past it, as long as it will have room when the wide ones before it have left.
-        let narrowly = self.used - self.used_widely;
-        let has_room = self.used < capacity && narrowly + first.width < capacity;
+        let narrowly = self.used.saturating_sub(self.used_widely);
+        let has_room = self.used < capacity && narrowly.saturating_add(first.width) < capacity;
         self.first(|width| width == 1).filter(|_| has_room)
     }
 
@@ -117,7 +117,8 @@ impl Level {
         let heads = self.queues.iter().filter_map(|(index, queue)| {
             let (&ticket, &width) = queue.waiting.first_key_value()?;
             let place = Place { ticket, queue: *index, width };
-            wanted(width).then_some((queue.served + width * GUESS_MICROS, place))
+            wanted(width)
+                .then_some((queue.served.saturating_add(width.saturating_mul(GUESS_MICROS)), place))
         });
         heads.min_by_key(|(end, place)| (*end, place.ticket)).map(|(_, place)| place)
     }
@@ -128,10 +129,11 @@ impl Level {
         queue.waiting.remove(&place.ticket);
         queue.seated += 1;
         self.clock = self.clock.max(queue.served);
-        queue.served += place.width * GUESS_MICROS;
+        queue.served = queue.served.saturating_add(place.width.saturating_mul(GUESS_MICROS));
         self.waiting -= 1;
-        self.used += place.width;
-        self.used_widely += if place.width > 1 { place.width } else { 0 };
+        self.used = self.used.saturating_add(place.width);
+        self.used_widely =
+            self.used_widely.saturating_add(if place.width > 1 { place.width } else { 0 });
     }
 
     /// One that waited goes away.
@@ -146,9 +148,13 @@ impl Level {
     pub(super) fn release(&mut self, place: Place, held_micros: u64) {
         let Some(queue) = self.queues.get_mut(&place.queue) else { return };
         queue.seated -= 1;
-        queue.served = queue.served + place.width * held_micros - place.width * GUESS_MICROS;
-        self.used -= place.width;
-        self.used_widely -= if place.width > 1 { place.width } else { 0 };
+        queue.served = queue
+            .served
+            .saturating_add(place.width.saturating_mul(held_micros))
+            .saturating_sub(place.width.saturating_mul(GUESS_MICROS));
+        self.used = self.used.saturating_sub(place.width);
+        self.used_widely =
+            self.used_widely.saturating_sub(if place.width > 1 { place.width } else { 0 });
         self.forget();
     }
 
@@ -165,10 +171,14 @@ impl Level {
 }
 
 fn percent(seats: u64, percent: u64) -> u64 {
-    (seats * percent + 50) / 100
+    seats.saturating_mul(percent).saturating_add(50) / 100
 }
 
 /// The queues of a flow: so many different ones, in order.
+#[allow(
+    clippy::arithmetic_side_effects,
+    reason = "`left` is at least 1, and a card is below `queues`"
+)]
 pub(super) fn deal(mut flow: u64, queues: u64, hand: u64) -> Vec<u64> {
     let mut dealt = Vec::new();
     for left in (1..=queues).rev().take(hand as usize) {

@@ -71,7 +71,7 @@ impl Quiet {
             if memory.is_some() {
                 break;
             }
-            tokio::time::sleep(FIRST_PAUSE * (1_u32 << pauses.next()?)).await;
+            tokio::time::sleep(FIRST_PAUSE.saturating_mul(1_u32 << pauses.next()?)).await;
         }
         Some(move |line| match memory {
             Some(memory) => Bytes::from_owner(Counted { line, _memory: memory }),

@@ -131,12 +131,12 @@ impl Turns {
                 books.hall.follow(&policy, now);
                 books.policy = Some(Arc::clone(&policy));
             }
-            books.last_ticket += 1;
+            books.last_ticket = books.last_ticket.saturating_add(1);
             Ticket(books.last_ticket)
         });
         let flow = self.flows.hash_one((name, schema.distinguisher(asked)));
-        let width =
-            claim::width(context, route, asked.verb, state, self.desk.seating.seats / 2 + 1);
+        let widest = (self.desk.seating.seats / 2).saturating_add(1);
+        let width = claim::width(context, route, asked.verb, state, widest);
         let claim = Claim { ticket, level: Arc::clone(level), flow, width };
         Turn { uids, seat: Some(Seat { desk: Arc::clone(&self.desk), claim }) }
     }

@@ -140,6 +140,7 @@ impl<'a> Allocator<'a> {
         self.ranges.iter().copied().filter(|range| range.is_ipv6() == ipv6).collect()
     }
 
+    #[allow(clippy::arithmetic_side_effects, reason = "offsets have 32 bits, and `size` is not 0")]
     fn free_address(&self, ipv6: bool) -> Option<IpAddr> {
         let ranges = self.ranges_of(ipv6);
         if self.config.bugs.has(Bug::AddressReused) {

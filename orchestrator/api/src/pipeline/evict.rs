@@ -134,7 +134,7 @@ fn spend(
         );
         return Err(Status::too_many_requests(REFUSED).cause("DisruptionBudget", &why, ""));
     }
-    let left = count("disruptionsAllowed") - 1;
+    let left = count("disruptionsAllowed").saturating_sub(1);
     let status = object::child_mut(object::map_of(&mut budget), "status");
     let disrupted = object::child_mut(status, "disruptedPods");
     if disrupted.len() >= MOST_UNCONFIRMED {

@@ -236,7 +236,7 @@ fn spend(record: &Record, write: &mut Write) {
     write.rest_on(record);
     let mut token = parse(record);
     if join_token::uses_left(&token).is_some() {
-        let status = json!({"used": join_token::used(&token) + 1});
+        let status = json!({"used": join_token::used(&token).saturating_add(1)});
         object::map_of(&mut token).insert("status".to_owned(), status);
         write.put(record.key.clone(), canonical::encode(&token));
     }

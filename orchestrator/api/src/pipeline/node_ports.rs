@@ -112,6 +112,7 @@ fn own_port(port: &Value) -> u64 {
 }
 
 /// All numbers, in the order in which they are given.
+#[allow(clippy::arithmetic_side_effects, reason = "the offset is within the constant range")]
 fn numbers(random: u128) -> impl Iterator<Item = u16> {
     let start = FIRST_DYNAMIC + (random % u128::from(LAST - FIRST_DYNAMIC + 1)) as u16;
     (start..=LAST).chain(FIRST_DYNAMIC..start).chain(FIRST..FIRST_DYNAMIC)

@@ -43,6 +43,10 @@ impl PodRange {
     }
 
     /// Every node's part of a network, from one of them on and round again.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "the node prefix is validated, and `count` is not 0"
+    )]
     fn parts(self, network: Cidr, from: u128) -> impl Iterator<Item = Cidr> {
         let count = 1u64 << self.node_prefix.saturating_sub(network.prefix()).min(31);
         let size = 1u32.checked_shl(32 - u32::from(self.node_prefix)).unwrap_or_default();

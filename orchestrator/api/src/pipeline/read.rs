@@ -297,7 +297,8 @@ fn page(
         let after = last.key[prefix.len()..].to_owned();
         page.continue_token =
             Some(Continuation { revision: Some(view.revision().0), after }.print());
-        page.remaining = selection.is_everything().then(|| 1 + meant.count() as u64);
+        page.remaining =
+            selection.is_everything().then(|| (meant.count() as u64).saturating_add(1));
     }
     page
 }

@@ -50,9 +50,11 @@ pub(super) fn limit(
     ]
     .contains(resource);
     match growth {
-        _ if *resource == resources::EVENTS => Some(quota / 4 * 3),
+        _ if *resource == resources::EVENTS => Some((quota / 4).saturating_mul(3)),
         // Nodes make these, and one that makes many must not keep everybody else from writing either.
-        Growth::New if *resource == resources::POD_CERTIFICATE_REQUESTS => Some(quota / 8 * 7),
+        Growth::New if *resource == resources::POD_CERTIFICATE_REQUESTS => {
+            Some((quota / 8).saturating_mul(7))
+        }
         _ if *resource == resources::LEASES && is_own => None,
         Growth::By(bytes) if is_own || bytes <= SMALL_BYTES => Some(reserve),
         Growth::New if is_own && !is_wanted => Some(reserve),
@@ -76,8 +78,8 @@ impl Level {
     fn next(self, used: u64, quota: u64) -> Self {
         match used {
             _ if used >= quota => Self::Full,
-            _ if used >= quota / 10 * 9 => self.max(Self::Scarce),
-            _ if used >= quota / 10 * 8 => self.min(Self::Scarce),
+            _ if used >= (quota / 10).saturating_mul(9) => self.max(Self::Scarce),
+            _ if used >= (quota / 10).saturating_mul(8) => self.min(Self::Scarce),
             _ => Self::Ample,
         }
     }
@@ -157,7 +159,8 @@ fn largest(view: &View) -> String {
     for record in view.range("") {
         // /registry/GROUP/RESOURCE/…; what is no object has other keys.
         let resource = record.key.split('/').nth(3).unwrap_or("others");
-        *sums.entry(resource).or_default() += record.value.len() as u64;
+        let total = sums.entry(resource).or_default();
+        *total = total.saturating_add(record.value.len() as u64);
     }
     let mut sums: Vec<_> = sums.into_iter().collect();
     sums.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));

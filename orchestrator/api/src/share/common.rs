@@ -69,7 +69,7 @@ impl Common {
         self.place(key, put.clone());
         let change = put.unwrap_or_else(|| MirrorChange::Delete(Arc::clone(key)));
         self.open.insert(self.open.changes().len(), change);
-        self.end += 1;
+        self.end = self.end.saturating_add(1);
         if self.open.bytes() >= PARCEL_BYTES {
             self.seal();
         }
@@ -138,7 +138,7 @@ impl Common {
     }
 
     fn first_open(&self) -> u64 {
-        self.end - self.open.changes().len() as u64
+        self.end.saturating_sub(self.open.changes().len() as u64)
     }
 }
 
@@ -154,7 +154,7 @@ fn divide(least: Arc<str>, changes: &[MirrorChange], pages: &mut BTreeMap<Arc<st
 }
 
 fn end_of(first: u64, parcel: &Parcel) -> u64 {
-    first + parcel.changes().len() as u64
+    first.saturating_add(parcel.changes().len() as u64)
 }
 
 /// Where a key is in a page, or belongs.

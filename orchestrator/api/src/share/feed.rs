@@ -133,7 +133,8 @@ impl Feeds {
         loop {
             self.until(Router::has_news).await;
             self.with(Router::announce);
-            sleep(PAUSE_EACH * u32::try_from(self.followers()).unwrap_or(u32::MAX)).await;
+            sleep(PAUSE_EACH.saturating_mul(u32::try_from(self.followers()).unwrap_or(u32::MAX)))
+                .await;
         }
     }
 

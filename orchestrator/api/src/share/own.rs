@@ -142,7 +142,13 @@ impl Share {
         // What a pod needs is there before the pod is, and after it.
         changes.sort_by_key(|change| match change {
             MirrorChange::Put(record) => u8::from(record.key.starts_with(&*PODS)),
-            MirrorChange::Delete(key) => 2 + u8::from(!key.starts_with(&*PODS)),
+            MirrorChange::Delete(key) => {
+                if key.starts_with(&*PODS) {
+                    2
+                } else {
+                    3
+                }
+            }
         });
         (changes, renamed)
     }

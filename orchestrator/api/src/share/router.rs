@@ -99,7 +99,7 @@ impl Router {
         let view = store.local();
         if view.revision() > self.view.revision() {
             let before = std::mem::replace(&mut self.view, view);
-            let after = Revision(before.revision().0 + skipped);
+            let after = Revision(before.revision().0.saturating_add(skipped));
             let keys = written(store, after, self.view.revision());
             for key in keys.unwrap_or_else(|| differences(&before, &self.view)) {
                 self.certify(&key);

@@ -24,7 +24,7 @@ pub fn place(
     if let Some(other) = wished.keys().find(|old| !groups.contains_key(old.as_str())) {
         return Err(format!("the backup has no volumes of a machine {other}"));
     }
-    let sum = |volumes: &[&Volume]| volumes.iter().map(|it| needs(it)).sum::<u64>();
+    let sum = |volumes: &[&Volume]| volumes.iter().map(|it| needs(it)).fold(0, u64::saturating_add);
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(old, volumes)| {
         (!wished.contains_key(*old), !rooms.contains_key(*old), std::cmp::Reverse(sum(volumes)))
@@ -35,7 +35,11 @@ pub fn place(
         let fitting = allowed.filter_map(|(name, room)| Some((name, take(room, &volumes)?)));
         let best = fitting.min_by_key(|(name, left)| {
             let guests = places.values().filter(|it| it == name).count();
-            (*name != old, guests, std::cmp::Reverse(left.values().sum::<u64>()))
+            (
+                *name != old,
+                guests,
+                std::cmp::Reverse(left.values().copied().fold(0, u64::saturating_add)),
+            )
         });
         let (name, left) = best.map(|(name, left)| (name.clone(), left)).ok_or_else(|| {
             let (whom, mebibytes) = (wished.get(old), sum(&volumes) >> 20);

@@ -14,6 +14,7 @@ pub(super) fn is_operator(name: &str) -> bool {
 }
 
 impl Scope<'_> {
+    #[allow(clippy::arithmetic_side_effects, reason = "the range of durations is symmetric")]
     pub(super) fn operator(&mut self, name: &str, operands: &[IdedExpr]) -> Outcome {
         match (name, operands) {
             (op::CONDITIONAL, [condition, then, otherwise]) => {
@@ -54,6 +55,7 @@ impl Scope<'_> {
         local.map_or_else(no_overload, |(_, it)| std::mem::replace(it, Ok(Value::Null)))
     }
 
+    #[allow(clippy::arithmetic_side_effects, reason = "the operators of CEL values return errors")]
     fn binary(&self, name: &str, left: Value, right: Value) -> Outcome {
         let computed = match name {
             op::EQUALS => return Ok(self.equal(&left, &right).into()),

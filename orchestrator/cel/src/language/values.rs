@@ -153,6 +153,10 @@ pub(super) fn duration_text(length: TimeDelta) -> String {
 }
 
 /// `1h30m`, `-1.5s`, as Go reads them; with `loose` also `2d` and `3 weeks`, as the format of a schema allows.
+#[allow(
+    clippy::arithmetic_side_effects,
+    reason = "`scale` is a power of ten, and `sign` is 1 or -1"
+)]
 pub(crate) fn duration(text: &str, loose: bool) -> Option<TimeDelta> {
     const SECOND: i128 = 1_000_000_000;
     const UNITS: [(&str, &str, i128); 8] = [

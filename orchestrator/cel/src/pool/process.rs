@@ -132,7 +132,7 @@ impl Process {
             self.schema_bytes += lesson.len();
         }
         let answer = self.exchange(request).await;
-        self.unweighed += began.elapsed();
+        self.unweighed = self.unweighed.saturating_add(began.elapsed());
         answer
     }
 

@@ -65,6 +65,7 @@ impl History {
     }
 
     /// How far the policies let the replicas go; `None` for not at all.
+    #[allow(clippy::arithmetic_side_effects, reason = "products of two `i32` fit in `i64`")]
     fn reach(&self, spec: &Spec, way: Direction, now: Duration) -> Option<i32> {
         let sign = if way == Direction::Up { 1 } else { -1 };
         let ends = way.policies(spec).into_iter().filter_map(|(unit, amount, period)| {

@@ -119,7 +119,7 @@ fn most_run(members: &[Member<'_>], some: impl Fn(&Member<'_>) -> bool) -> Optio
     for member in members.iter().filter(|member| some(member)) {
         let Some(slot) = member.status.map(|status| &status.running) else { continue };
         if slot.blessed && !slot.digest.is_empty() {
-            *runs.entry((&slot.digest, &slot.version)).or_insert(0) += 1;
+            *runs.entry((&slot.digest, &slot.version)).or_insert(0_usize) += 1;
         }
     }
     let ((digest, version), _) = runs.into_iter().max_by_key(|(_, count)| *count)?;

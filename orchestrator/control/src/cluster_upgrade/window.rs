@@ -11,6 +11,7 @@ const WEEK: i64 = 7 * DAY;
 const FIRST_DAY: i64 = 3;
 
 /// How long it is until the next window opens; zero in one, and where there are none.
+#[allow(clippy::arithmetic_side_effects, reason = "a timestamp has at most 39 bits of seconds")]
 pub(super) fn opens_in(windows: &[OsWindow], wall: Timestamp) -> Duration {
     let seconds = wall.as_second() + FIRST_DAY * DAY * 60;
     let (minute, second) = (seconds.div_euclid(60).rem_euclid(WEEK), seconds.rem_euclid(60));
@@ -23,6 +24,7 @@ pub(super) fn opens_in(windows: &[OsWindow], wall: Timestamp) -> Duration {
 }
 
 /// The minutes of a week at which a window opens, and for how many it is open.
+#[allow(clippy::arithmetic_side_effects, reason = "minutes of one week")]
 fn spans(window: &OsWindow) -> impl Iterator<Item = (i64, i64)> {
     let minute = |text: &str| minute_of_day(text).map(i64::from).unwrap_or_default();
     let (from, to) = (minute(&window.from), minute(&window.to));

@@ -3,12 +3,12 @@
 //! A clock that is a year ahead for a moment leaves a last time that is a year ahead. The gap before it lets the CronJob go on when the
 //! clock is right again. Whatever is forgotten of the gaps counts as served, so nothing is ever run twice.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use podium_types::Step;
 use podium_types::k8s::api::batch::v1::{CronJob, CronJobStatus};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kinds::batch::cron_job::Schedule;
-use podium_types::time::{parse_time, print_time};
+use podium_types::time::{add_seconds, parse_time, print_time};
 use serde_json::json;
 
 use crate::object::Object;
@@ -77,10 +77,10 @@ impl Diary {
 
     /// A CronJob that was made by a clock that was ahead does not wait for that time.
     pub(super) fn reach_back(&mut self, schedule: &Schedule, now: Timestamp) {
-        let (since, second) = (self.since.unwrap_or(self.created), SignedDuration::from_secs(1));
+        let since = self.since.unwrap_or(self.created);
         let Some(first) = schedule.next(now).filter(|first| *first <= since) else { return };
-        self.since = Some(first - second);
-        self.open(vec![(first - second, since.saturating_add(second).unwrap_or(since))]);
+        self.since = Some(add_seconds(first, -1));
+        self.open(vec![(add_seconds(first, -1), add_seconds(since, 1))]);
     }
 
     fn open(&mut self, gaps: Vec<(Timestamp, Timestamp)>) {

@@ -58,7 +58,7 @@ pub(super) fn bare_metadata(template: &PodTemplateSpec) -> ObjectMeta {
 
 /// Gives the new ReplicaSet, if there is one, the Deployment's annotations and the highest revision.
 pub(super) fn sync(deployment: &Deployment, sets: &mut Sets) {
-    let next = highest(&sets.old) + 1;
+    let next = highest(&sets.old).saturating_add(1);
     let Some(new) = &mut sets.new else { return };
     copy_annotations(deployment, &mut new.annotations);
     let current = number(&new.annotations);
@@ -88,11 +88,12 @@ pub(super) fn create(world: &World, deployment: &Deployment, sets: &mut Sets) ->
         if world.object(&key).is_none() {
             break key;
         }
-        collisions += 1;
+        // The count only salts the name. Saturating would try the same name for ever.
+        collisions = collisions.checked_add(1).unwrap_or(0);
     };
     let mut annotations = Labels::new();
     copy_annotations(deployment, &mut annotations);
-    annotations.insert(REVISION.to_owned(), (highest(&sets.old) + 1).to_string());
+    annotations.insert(REVISION.to_owned(), highest(&sets.old).saturating_add(1).to_string());
     let pods = Counts::default();
     sets.new = Some(Set { key, before: None, replicas: 0, annotations, pods });
     (collisions != before.unwrap_or_default()).then_some(collisions)

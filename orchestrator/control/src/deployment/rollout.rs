@@ -39,7 +39,7 @@ impl Limits {
         let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
         let quarter = IntOrString::String("25%".to_owned());
         let surge = rolling.and_then(|rolling| rolling.max_surge.as_ref()).unwrap_or(&quarter);
-        let surge = scaled_value(surge, desired, |n| (n + 99) / 100);
+        let surge = scaled_value(surge, desired, |n| n.saturating_add(99) / 100);
         let unavailable = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
         let unavailable = scaled_value(unavailable.unwrap_or(&quarter), desired, |n| n / 100);
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
@@ -53,7 +53,7 @@ impl Limits {
 
     /// The fewest available pods there may be.
     pub(super) fn least_available(&self) -> i32 {
-        self.desired - self.unavailable
+        self.desired.saturating_sub(self.unavailable)
     }
 
     /// Notes on a ReplicaSet under which size of the Deployment it got its own.
@@ -67,8 +67,8 @@ fn scaled_value(value: &IntOrString, of: i32, hundredth: impl Fn(i64) -> i64) ->
     let number = match value {
         IntOrString::Int(number) => i64::from(*number),
         IntOrString::String(text) => {
-            let percent = text.strip_suffix('%').and_then(|text| text.parse::<i32>().ok());
-            hundredth(i64::from(percent.unwrap_or_default()) * i64::from(of))
+            let percent = text.strip_suffix('%').and_then(|text| text.parse::<i64>().ok());
+            hundredth(percent.unwrap_or_default().saturating_mul(i64::from(of)))
         }
     };
     i32::try_from(number.max(0)).unwrap_or(i32::MAX)
@@ -108,7 +108,8 @@ fn scale_only_one(sets: &mut Sets, limits: &Limits) {
         set.replicas > 0 || (none_runs && (has_new || Some(&set.key) == newest_old.as_ref()))
     });
     if let Some(set) = chosen {
-        let room = limits.most().saturating_sub(others - set.room()).max(set.replicas);
+        let room =
+            limits.most().saturating_sub(others.saturating_sub(set.room())).max(set.replicas);
         set.replicas = limits.desired.min(room);
     }
 }
@@ -128,8 +129,11 @@ fn saturated(sets: &Sets, limits: &Limits) -> bool {
 fn share_out(sets: &mut Sets, limits: &Limits) {
     let allowed = if limits.desired > 0 { limits.most() } else { 0 };
     let wanted = sets.sum(|set| set.replicas);
-    let to_add =
-        if allowed > wanted { (allowed - sets.sum(Set::room)).max(0) } else { allowed - wanted };
+    let to_add = if allowed > wanted {
+        allowed.saturating_sub(sets.sum(Set::room)).max(0)
+    } else {
+        allowed.saturating_sub(wanted)
+    };
     let mut running: Vec<&mut Set> = sets.all_mut().filter(|set| set.replicas > 0).collect();
     // Newer first when growing, older first when shrinking, among those of one size.
     running.sort_by_key(|set| {
@@ -140,29 +144,29 @@ fn share_out(sets: &mut Sets, limits: &Limits) {
         running.reverse();
     }
     running.sort_by_key(|set| std::cmp::Reverse(set.replicas));
-    let mut added = 0;
+    let mut added = 0_i32;
     for set in &mut running {
         let share = share(set, limits);
-        let left = to_add - added;
+        let left = to_add.saturating_sub(added);
         let share = if to_add > 0 { share.clamp(0, left) } else { share.clamp(left, 0) };
-        added += share;
-        set.replicas += share;
+        added = added.saturating_add(share);
+        set.replicas = set.replicas.saturating_add(share);
     }
     if let Some(first) = running.first_mut() {
-        first.replicas = (first.replicas + to_add - added).max(0);
+        first.replicas = first.replicas.saturating_add(to_add.saturating_sub(added)).max(0);
     }
 }
 
 fn share(set: &Set, limits: &Limits) -> i32 {
     if limits.desired == 0 {
-        return -set.replicas;
+        return set.replicas.saturating_neg();
     }
     let before = set.annotations.get(MAX).and_then(|most| most.parse::<i64>().ok());
     let before = before.filter(|before| *before > 0).unwrap_or_else(|| i64::from(limits.most()));
-    let scaled = i64::from(set.replicas) * i64::from(limits.most());
+    let scaled = i64::from(set.replicas).saturating_mul(limits.most().into());
     // Rounded to the nearest.
-    let size = (2 * scaled + before) / (2 * before);
-    i32::try_from(size).unwrap_or(i32::MAX) - set.replicas
+    let size = scaled.saturating_add(before / 2).checked_div(before).unwrap_or_default();
+    i32::try_from(size).unwrap_or(i32::MAX).saturating_sub(set.replicas)
 }
 
 /// Recreate: the old ones to nothing; the new one to its size once no old pod is left, and none can come any more: a set that
@@ -179,18 +183,22 @@ pub(super) fn recreate(sets: &mut Sets, limits: &Limits) {
 
 /// Rolling update: one move up and one move down, each safe by itself.
 pub(super) fn roll(sets: &mut Sets, limits: &Limits) {
-    let room = limits.most() - sets.sum(Set::room);
+    let room = limits.most().saturating_sub(sets.sum(Set::room));
     let Some(new) = &mut sets.new else { return };
     if new.replicas >= limits.desired || bugs::active(Bug::ExceedSurge) {
         new.replicas = limits.desired;
     } else {
         // Growing up to what it has already takes no room.
-        let free = (new.pods.active - new.replicas).max(0);
-        let grow = room.max(0).saturating_add(free).min(limits.desired - new.replicas);
-        new.replicas += grow;
+        let free = new.pods.active.saturating_sub(new.replicas).max(0);
+        let grow =
+            room.max(0).saturating_add(free).min(limits.desired.saturating_sub(new.replicas));
+        new.replicas = new.replicas.saturating_add(grow);
     }
-    let unavailable_new = new.replicas - new.available();
-    let removable = sets.sum(|set| set.replicas) - limits.least_available() - unavailable_new;
+    let unavailable_new = new.replicas.saturating_sub(new.available());
+    let removable = sets
+        .sum(|set| set.replicas)
+        .saturating_sub(limits.least_available())
+        .saturating_sub(unavailable_new);
     drop_unavailable(&mut sets.old, removable);
     drop_available(sets, limits);
 }
@@ -198,17 +206,17 @@ pub(super) fn roll(sets: &mut Sets, limits: &Limits) {
 /// Old pods that do not serve go first: nobody misses them, and they may be why the rollout is stuck.
 fn drop_unavailable(old: &mut [Set], mut removable: i32) {
     for set in old {
-        let drop = (set.replicas - set.available()).min(removable).max(0);
-        set.replicas -= drop;
-        removable -= drop;
+        let drop = set.replicas.saturating_sub(set.available()).min(removable).max(0);
+        set.replicas = set.replicas.saturating_sub(drop);
+        removable = removable.saturating_sub(drop);
     }
 }
 
 fn drop_available(sets: &mut Sets, limits: &Limits) {
-    let mut removable = sets.sum(Set::available) - limits.least_available();
+    let mut removable = sets.sum(Set::available).saturating_sub(limits.least_available());
     for set in &mut sets.old {
         let drop = set.replicas.min(removable).max(0);
-        set.replicas -= drop;
-        removable -= drop;
+        set.replicas = set.replicas.saturating_sub(drop);
+        removable = removable.saturating_sub(drop);
     }
 }

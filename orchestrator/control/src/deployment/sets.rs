@@ -146,7 +146,8 @@ impl Sets {
 
     /// Pods of old templates that have not finished, terminating ones included.
     pub(super) fn old_pods(&self) -> i32 {
-        self.old.iter().map(|set| set.pods.active + set.pods.terminating).sum()
+        let counts = self.old.iter().flat_map(|set| [set.pods.active, set.pods.terminating]);
+        counts.fold(0, i32::saturating_add)
     }
 
     pub(super) fn next_available(&self) -> Option<Duration> {

@@ -88,7 +88,7 @@ fn counts(deployment: &Deployment, sets: &Sets, before: &DeploymentStatus) -> De
         updated_replicas: some(sets.new.as_ref().map_or(0, |new| new.pods.active)),
         ready_replicas: some(sets.sum(|set| set.pods.ready)),
         available_replicas: some(available),
-        unavailable_replicas: some(sets.sum(|set| set.replicas) - available),
+        unavailable_replicas: some(sets.sum(|set| set.replicas).saturating_sub(available)),
         terminating_replicas: Some(sets.sum(|set| set.pods.terminating)),
         observed_generation: deployment.metadata.generation,
         collision_count: None,
@@ -185,8 +185,9 @@ impl Progress<'_> {
 
     fn moved(&self, status: &DeploymentStatus) -> bool {
         let number = |count: Option<i32>| count.unwrap_or_default();
-        let old =
-            |status: &DeploymentStatus| number(status.replicas) - number(status.updated_replicas);
+        let old = |status: &DeploymentStatus| {
+            number(status.replicas).saturating_sub(number(status.updated_replicas))
+        };
         let before = self.before;
         number(status.updated_replicas) > number(before.updated_replicas)
             || old(status) < old(before)

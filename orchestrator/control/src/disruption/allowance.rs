@@ -32,7 +32,7 @@ impl<'a> Allowance<'a> {
             Budget::Some { key, allowed: ..=0 } => Err(Kept::By(key)),
             Budget::Some { key, allowed } => {
                 let taken = self.0.entry(key).or_default();
-                (*taken < allowed).then(|| *taken += 1).ok_or(Kept::Later)
+                (*taken < allowed).then(|| *taken = taken.saturating_add(1)).ok_or(Kept::Later)
             }
         }
     }

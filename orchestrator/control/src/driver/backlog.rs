@@ -80,7 +80,7 @@ impl Bulletin {
         if now.monotonic < self.next || !(is_behind || self.is_noted) {
             return Vec::new();
         }
-        self.next = now.monotonic + NOTEWORTHY;
+        self.next = now.monotonic.saturating_add(NOTEWORTHY);
         let note = is_behind.then(|| {
             let (seconds, keys, pods) = (backlog.behind.as_secs(), backlog.keys, backlog.pods[0]);
             format!(

@@ -302,9 +302,9 @@ impl Queue {
     }
 
     fn enqueue(&mut self, task: TaskKey) {
-        self.last_place += 1;
+        self.last_place = self.last_place.saturating_add(1);
         let goes_first = self.queued.len() >= LONG && self.urgent.contains(&task.controller);
-        let place = self.last_place + if goes_first { 0 } else { BEHIND_URGENT };
+        let place = self.last_place.saturating_add(if goes_first { 0 } else { BEHIND_URGENT });
         if let Some(entry) = self.tasks.get_mut(&task) {
             entry.queued_at = self.now;
         }

@@ -42,7 +42,7 @@ impl Hearing {
     /// The beat to send now. One that is late by more than [`Timings::stall`] speaks of nobody: this node was stopped, and does
     /// not know who spoke meanwhile.
     pub fn beat(&mut self, from: &str, ready: bool, now: Duration) -> Beat {
-        let patience = self.timings.beat + self.timings.stall;
+        let patience = self.timings.beat.saturating_add(self.timings.stall);
         let on_time = self.last_beat.is_none_or(|last| now.saturating_sub(last) <= patience);
         self.last_beat = Some(now);
         if on_time {

@@ -65,8 +65,8 @@ impl Look<'_> {
 
     fn has_proven_itself(&self, name: &str, known: &Known) -> bool {
         let doublings = known.deaths.saturating_sub(1).min(16);
-        let probation = self.timings.probation * (1 << doublings);
-        self.now >= known.since + probation.min(self.timings.probation_max)
+        let probation = self.timings.probation.saturating_mul(1 << doublings);
+        self.now >= known.since.saturating_add(probation.min(self.timings.probation_max))
             && self.is_heard(name, known)
     }
 

@@ -110,6 +110,10 @@ impl<'a> Company<'a> {
     }
 
     /// In thousandths of all preferences: 1000 for a node with one pod for each of them, and up to twice that for more.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "weights are at most 100, and the pods are in memory"
+    )]
     pub(super) fn liking(&self, book: &NodeBook) -> i64 {
         let (mut sum, mut all) = (0, 0);
         for bond in &self.bonds {
@@ -145,7 +149,8 @@ impl<'a> Bond<'a> {
 
     fn count(&mut self, book: &'a NodeBook) {
         if let Some(value) = book.label(&self.term.topology_key) {
-            *self.pods.entry(value).or_default() += 1;
+            let pods = self.pods.entry(value).or_default();
+            *pods = pods.saturating_add(1);
         }
     }
 
@@ -163,7 +168,7 @@ fn terms<'a>(spec: &'a Spec) -> impl Iterator<Item = (&'a PodAffinityTerm, Force
         away.iter().flat_map(|it| &it.preferred_during_scheduling_ignored_during_execution);
     let weighed = |sign: i64| {
         move |it: &'a WeightedPodAffinityTerm| {
-            (&it.pod_affinity_term, Force::Likes(sign * i64::from(it.weight)))
+            (&it.pod_affinity_term, Force::Likes(sign.saturating_mul(i64::from(it.weight))))
         }
     };
     let needs = needs.flatten().map(|term| (term, Force::Needs));

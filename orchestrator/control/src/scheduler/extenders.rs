@@ -161,7 +161,7 @@ impl Cases {
         };
         case.stage = match answer.outcome {
             Outcome::Advised(advice) => Stage::Advised(advice),
-            Outcome::Bound => Stage::Bound { until: now + BINDING_TIME },
+            Outcome::Bound => Stage::Bound { until: now.saturating_add(BINDING_TIME) },
             Outcome::Ignored => Stage::Returned,
             Outcome::Failed(why) => Stage::Failed(why),
         };

@@ -120,14 +120,14 @@ impl<'a> Group<'a> {
             let Some(worth) = self.worth(candidates, node) else { continue };
             // Of equally good ones the first is chosen: most others could not be better wherever they stand.
             let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
-            if worth + score::best_place(&self.profile) <= at_least {
+            if worth.saturating_add(score::best_place(&self.profile)) <= at_least {
                 continue;
             }
             self.look(candidates, node, &mut standings);
             if let Some(marks) = self.marks(&standings)
-                && worth + marks > at_least
+                && worth.saturating_add(marks) > at_least
             {
-                best = Some((worth + marks, node));
+                best = Some((worth.saturating_add(marks), node));
             }
         }
         best.map(|(_, node)| node)
@@ -137,7 +137,7 @@ impl<'a> Group<'a> {
     pub(super) fn score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
         let (worth, mut standings) = (self.worth(candidates, node)?, Vec::new());
         self.look(candidates, node, &mut standings);
-        Some(worth + self.marks(&standings)?)
+        Some(worth.saturating_add(self.marks(&standings)?))
     }
 
     /// What a candidate is worth by itself; `None` if the pod cannot be there.
@@ -149,8 +149,10 @@ impl<'a> Group<'a> {
             && self.company.objection(candidate.book).is_none()
             && self.volumes.objection(candidates, node).is_none();
         fits.then(|| {
-            score::of_node(&self.profile, self.spec, candidate)
-                + score::of_company(&self.profile, self.company.liking(candidate.book))
+            score::of_node(&self.profile, self.spec, candidate).saturating_add(score::of_company(
+                &self.profile,
+                self.company.liking(candidate.book),
+            ))
         })
     }
 

@@ -86,8 +86,8 @@ impl<'a> Shares<'a> {
         change(&mut held);
         let amounts = held.requests.iter().chain([("pods", held.pods.try_into().ok()?)]);
         let part = |(name, amount)| {
-            (i128::from(amount) * WHOLE).checked_div(self.offered.get(name).into())
+            i128::from(amount).saturating_mul(WHOLE).checked_div(self.offered.get(name).into())
         };
-        Some(amounts.filter_map(part).max().unwrap_or_default() / tenant.weight)
+        amounts.filter_map(part).max().unwrap_or_default().checked_div(tenant.weight)
     }
 }

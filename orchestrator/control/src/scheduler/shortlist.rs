@@ -57,7 +57,7 @@ impl Shortlist {
         loop {
             let firsts = self.0.iter().filter_map(|(standings, bucket)| {
                 let (worth, place) = *bucket.peek()?;
-                Some((worth + group.marks(standings)?, place, standings))
+                Some((worth.saturating_add(group.marks(standings)?), place, standings))
             });
             let (_, Reverse(node), standings) = firsts.max()?;
             group.look(candidates, node, &mut now);

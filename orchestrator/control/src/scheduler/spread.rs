@@ -216,7 +216,7 @@ impl Spread {
             let Some(domain) = self.domain(candidates, node) else { continue };
             let there = &mut self.pods[domain.index()];
             peopled.extend((*there == 0).then_some(domain));
-            *there += pods as u32;
+            *there = there.saturating_add(pods as u32);
         }
         self.sizes.extend(Some((0, domains - peopled.len())).filter(|(_, empty)| *empty > 0));
         for domain in peopled {
@@ -233,9 +233,9 @@ impl Spread {
             return candidates.world.nodes().places()[place].count();
         }
         candidates.count(candidates.nodes.len());
-        let mut nodes = vec![0; self.pods.len()];
+        let mut nodes = vec![0_u32; self.pods.len()];
         for domain in (0..candidates.nodes.len()).filter_map(|node| self.domain(candidates, node)) {
-            nodes[domain.index()] += 1;
+            nodes[domain.index()] = nodes[domain.index()].saturating_add(1);
         }
         self.nodes = nodes;
         self.nodes.iter().filter(|nodes| **nodes > 0).count()
@@ -285,7 +285,7 @@ impl Spread {
                 self.sizes.remove(&pods);
             }
         }
-        self.pods[domain.index()] += 1;
+        self.pods[domain.index()] = self.pods[domain.index()].saturating_add(1);
         *self.sizes.entry(pods + 1).or_default() += 1;
     }
 
@@ -308,12 +308,13 @@ impl Spread {
         let domains: usize = self.sizes.values().sum();
         let emptiest = if domains < self.min_domains { None } else { self.sizes.keys().next() };
         let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
-        let after = number(self.like_pods(standing)) + i64::from(self.counts_itself);
-        (after - emptiest.map_or(0, |pods| number(*pods)) > max_skew)
+        let after = number(self.like_pods(standing)).saturating_add(i64::from(self.counts_itself));
+        (after.saturating_sub(emptiest.map_or(0, |pods| number(*pods))) > max_skew)
             .then_some("node(s) didn't match pod topology spread constraints")
     }
 
     /// Full marks for the emptiest domain, none for the fullest, and none for a node that is in no domain.
+    #[allow(clippy::arithmetic_side_effects, reason = "counts of pods, and `fullest` is not 0")]
     pub(super) fn marks(&self, standing: Standing) -> i64 {
         let fullest = self.sizes.keys().next_back().copied().unwrap_or_default();
         let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);

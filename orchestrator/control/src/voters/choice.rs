@@ -299,7 +299,7 @@ fn odd(machines: usize, most: usize) -> usize {
 fn margin(voters: &Voters<'_>) -> i64 {
     let here = voters.iter().filter(|it| it.follows || !it.votes).count();
     let majority = voters.len() / 2 + 1;
-    i64::try_from(here).unwrap_or(i64::MAX) - i64::try_from(majority).unwrap_or(i64::MAX)
+    i64::try_from(here).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
 }
 
 /// The smaller, the better they are spread over zones.

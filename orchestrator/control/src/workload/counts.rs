@@ -36,10 +36,10 @@ impl Counts {
         let mut counts = Self::default();
         for tally in tallies {
             let (available, next) = tally.available(Duration::from_secs(min_ready), now);
-            counts.active += number(tally.active);
-            counts.ready += number(tally.ready);
-            counts.available += number(available);
-            counts.terminating += number(tally.terminating);
+            counts.active = counts.active.saturating_add(number(tally.active));
+            counts.ready = counts.ready.saturating_add(number(tally.ready));
+            counts.available = counts.available.saturating_add(number(available));
+            counts.terminating = counts.terminating.saturating_add(number(tally.terminating));
             counts.next = [counts.next, next].into_iter().flatten().min();
         }
         counts

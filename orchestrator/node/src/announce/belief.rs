@@ -19,7 +19,7 @@ impl Belief {
     /// Of a process that has just begun.
     pub(super) fn new(timings: Timings) -> Self {
         // One beat each for the last that was answered, for the look that notices, and to spare.
-        let pause = timings.silence.saturating_sub(3 * timings.beat);
+        let pause = timings.silence.saturating_sub(timings.beat.saturating_mul(3));
         let patience = Patience { pause, alone: timings.alone };
         Self { patience, doubted: Some(Duration::ZERO), hears_most: false }
     }

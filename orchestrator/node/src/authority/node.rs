@@ -56,7 +56,7 @@ impl Authority {
         identity: &[u8],
         request: &[u8],
     ) -> Result<String, CertifyError> {
-        self.certify_until(node, identity, request, OffsetDateTime::now_utc() + LIFE)
+        self.certify_until(node, identity, request, OffsetDateTime::now_utc().saturating_add(LIFE))
     }
 
     /// The same with another end.

@@ -30,6 +30,10 @@ impl Renewal {
     }
 
     /// Whether it is time for another than the one that is valid until then.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "the difference of any two dates fits, and `life` is a constant"
+    )]
     pub(crate) fn is_due(self, until: time::OffsetDateTime, now: time::OffsetDateTime) -> bool {
         let left = until - now;
         left < self.life / 3 || left > self.life + self.life / 6

@@ -79,10 +79,13 @@ impl Backups {
         loop {
             let asked = Instant::now();
             let piece = frame::hear(&mut session, FRAME_BYTES, patience).await;
-            patience = (patience + PART_PATIENCE).saturating_sub(asked.elapsed()).min(PATIENCE);
+            patience = patience
+                .saturating_add(PART_PATIENCE)
+                .saturating_sub(asked.elapsed())
+                .min(PATIENCE);
             match piece.with_context(|| node.clone())? {
                 Piece::Bytes(at, data) => {
-                    let fits = at < bytes && data.len() as u64 <= bytes - at;
+                    let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
                     ensure!(fits, "{node} gives bytes behind its end");
                     writer.part(&mut index, at, data).await?;
                 }

@@ -46,7 +46,7 @@ impl Parts {
         let others = Arc::new(Others {
             client: Remote::new(Arc::new(any_voter(&self.cluster))),
             name: self.name.clone(),
-            patience: TELLING * self.config.timings.factor.max(1),
+            patience: TELLING.saturating_mul(self.config.timings.factor.max(1)),
         });
         let (store, told) = (Arc::clone(&voter.store), Arc::clone(&others));
         // Nobody else sets it.

@@ -18,8 +18,10 @@ const ETHERNET_MTU_BYTES: u32 = 1500;
 
 pub(super) fn open_dataplane(ranges: Ranges, overlay: &OverlayMode) -> anyhow::Result<Dataplane> {
     let overhead = overlay.overhead_bytes(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-    let config =
-        DataplaneConfig { families: vec![ranges.ipv4()], mtu_bytes: ETHERNET_MTU_BYTES - overhead };
+    let config = DataplaneConfig {
+        families: vec![ranges.ipv4()],
+        mtu_bytes: ETHERNET_MTU_BYTES.saturating_sub(overhead),
+    };
     Dataplane::open(config).context("prepare the data path")
 }
 

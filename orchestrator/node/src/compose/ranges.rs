@@ -38,9 +38,9 @@ impl Ranges {
             node_pods,
             cluster_pods: around(config.cluster.pod_cidr, node_pods),
             services,
-            node: Ipv4Addr::from(pods_first + 1),
-            kubernetes: Ipv4Addr::from(services_first + 1),
-            dns: Ipv4Addr::from(services_first + DNS_OFFSET),
+            node: Ipv4Addr::from(pods_first.saturating_add(1)),
+            kubernetes: Ipv4Addr::from(services_first.saturating_add(1)),
+            dns: Ipv4Addr::from(services_first.saturating_add(DNS_OFFSET)),
         })
     }
 
@@ -73,12 +73,12 @@ pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<Pipeline
     let pods_first = first(pods, "cluster.podCIDR")?;
     Ok(PipelineConfig {
         service_cidr: ApiCidr::new(Ipv4Addr::from(services_first), services.prefix_length),
-        reserved: vec![Ipv4Addr::from(services_first + DNS_OFFSET)],
+        reserved: vec![Ipv4Addr::from(services_first.saturating_add(DNS_OFFSET))],
         pods: Some(PodRange {
             cidr: ApiCidr::new(Ipv4Addr::from(pods_first), pods.prefix_length),
             node_prefix: NODE_PREFIX.max(pods.prefix_length),
         }),
-        store_bytes: u64::from(config.cluster.store_mib) * 1024 * 1024,
+        store_bytes: u64::from(config.cluster.store_mib).saturating_mul(1024).saturating_mul(1024),
         pod_security: match config.cluster.pod_security {
             None | Some(PodSecurity::Privileged) => Level::Privileged,
             Some(PodSecurity::Baseline) => Level::Baseline,

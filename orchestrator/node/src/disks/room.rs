@@ -12,8 +12,12 @@ pub(super) fn to_say(said: &[Room], measured: Vec<(String, u64)>) -> Vec<Room> {
     let of_disk = |(disk, left): (String, u64)| {
         let slack = (left / 32).max(8 * MIB);
         let before = said.iter().find(|room| room.disk == disk).map(|room| room.bytes);
-        let stands = before.filter(|bytes| (left.saturating_sub(3 * slack)..=left).contains(bytes));
-        Room { disk, bytes: stands.unwrap_or(left.saturating_sub(slack) / MIB * MIB) }
+        let stands = before
+            .filter(|bytes| (left.saturating_sub(slack.saturating_mul(3))..=left).contains(bytes));
+        Room {
+            disk,
+            bytes: stands.unwrap_or((left.saturating_sub(slack) / MIB).saturating_mul(MIB)),
+        }
     };
     let mut all: Vec<Room> = measured.into_iter().map(of_disk).collect();
     all.sort_by(|one, other| one.disk.cmp(&other.disk));

@@ -14,6 +14,7 @@ use podium_gateway::control::{Order, Remote};
 use podium_gateway::table::{Endpoints, Table};
 use podium_types::Severity;
 use podium_types::kinds::networking::ingress::GATEWAY_USER_ID;
+use podium_types::time::InstantExt as _;
 use tokio::time::{Instant, sleep_until};
 
 use crate::sinks;
@@ -108,7 +109,7 @@ impl Process {
 
     /// Starts it, and gives it all that it is to have.
     pub(super) async fn revive(&mut self) {
-        self.may_start = Instant::now() + START_PAUSE;
+        self.may_start = Instant::now().saturating_add(START_PAUSE);
         let started = async { Remote::start(&std::env::current_exe()?, Path::new(SOCKET)).await };
         match started.await {
             Ok(remote) => self.remote = Some(remote),

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use podium_init::recorder::kmsg::Line;
 use podium_init::recorder::{About, Writer, note_end};
 use podium_peer::frame::{self, FrameError};
+use podium_types::time::InstantExt as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
@@ -62,7 +63,8 @@ impl Copies {
                 return Err(io::Error::other("it begins another boot").into());
             };
             let bytes = u32::try_from(said.len()).unwrap_or(u32::MAX);
-            let due = Instant::now() + Duration::from_secs(1) * bytes / BYTES_PER_SECOND;
+            let pause = Duration::from_secs(bytes.into()).checked_div(BYTES_PER_SECOND);
+            let due = Instant::now().saturating_add(pause.unwrap_or_default());
             kept = beside(move || write(writer, lines)).await;
             sleep_until(due).await;
         }

@@ -166,7 +166,7 @@ impl Page {
             true => recorder::boots(recorder),
             false => recorder::boots(&recorder.join(COPIES).join(machine)),
         };
-        let back = usize::try_from(-i64::from(options.boot)).map_err(|_| {
+        let back = usize::try_from(i64::from(options.boot).saturating_neg()).map_err(|_| {
             "the last boot is 0, the one before it -1, and so on; there are none to come".to_owned()
         })?;
         let boot = boots.get(back).ok_or_else(|| {

@@ -73,7 +73,7 @@ impl VoterMetrics {
         let mut counts = self.counts();
         if status.leader.is_some() && counts.term < Some(status.term) {
             counts.term = Some(status.term);
-            counts.leaders += 1;
+            counts.leaders = counts.leaders.saturating_add(1);
         }
         status.leader.is_some()
     }

@@ -119,7 +119,8 @@ impl Image {
     }
 
     fn read(&self, part: Range<u64>) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; usize::try_from(part.end - part.start).map_err(io::Error::other)?];
+        let length = part.end.saturating_sub(part.start);
+        let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
         self.file.read_exact_at(&mut bytes, part.start).map(|()| bytes)
     }
 
@@ -130,7 +131,7 @@ impl Image {
         if transfer.file != pxe::FILE {
             return socket.send(tftp::NOT_FOUND).map(|_| false);
         }
-        let (begun, mut tries, mut heard) = (Instant::now(), 0, [0; 512]);
+        let (begun, mut tries, mut heard) = (Instant::now(), 0_u32, [0; 512]);
         while tries < TRIES && begun.elapsed() < PATIENCE {
             let due = transfer.due();
             if due.is_empty() {
@@ -140,7 +141,7 @@ impl Image {
                 socket.send(&[head, self.read(part)?].concat())?;
             }
             let sent = Instant::now();
-            tries += 1;
+            tries = tries.saturating_add(1);
             while tries > 0 && sent.elapsed() < SILENCE {
                 match socket.recv(&mut heard).map(|length| transfer.hear(heard.split_at(length).0))
                 {
@@ -158,8 +159,8 @@ impl Image {
 
     /// Firmware asks for the size and then for the file, on one connection.
     fn by_http(&self, mut stream: TcpStream) -> io::Result<bool> {
-        stream.set_read_timeout(Some(SILENCE * TRIES))?;
-        stream.set_write_timeout(Some(SILENCE * TRIES * 5))?;
+        stream.set_read_timeout(Some(SILENCE.saturating_mul(TRIES)))?;
+        stream.set_write_timeout(Some(SILENCE.saturating_mul(TRIES).saturating_mul(5)))?;
         let mut lines = BufReader::new(stream.try_clone()?.take(HEAD_BYTES_MAX)).lines();
         let begun = Instant::now();
         while let Some(request) = lines.next().transpose()? {
@@ -175,7 +176,8 @@ impl Image {
                 for at in
                     (0..self.bytes).step_by(1 << 16).take_while(|_| begun.elapsed() < PATIENCE)
                 {
-                    stream.write_all(&self.read(at..self.bytes.min(at + (1 << 16)))?)?;
+                    stream
+                        .write_all(&self.read(at..self.bytes.min(at.saturating_add(1 << 16)))?)?;
                 }
                 return Ok(begun.elapsed() < PATIENCE);
             }

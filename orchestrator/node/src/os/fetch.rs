@@ -82,7 +82,7 @@ fn body(
         let most = left.min(PIECE_BYTES as u64);
         match (&mut stream).take(most).read_buf(&mut piece).await? {
             0 => Err(io::Error::other(format!("it broke off {left} bytes before its end"))),
-            read => Ok(Some((Bytes::from(piece), (stream, left - read as u64)))),
+            read => Ok(Some((Bytes::from(piece), (stream, left.saturating_sub(read as u64))))),
         }
     })
 }

@@ -106,9 +106,9 @@ async fn keep(
     };
     let file = without_name(folder).map_err(no_memory)?;
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, tokio::fs::File::from_std(file));
-    let (mut piece, mut length) = (Bytes::from(head), 0);
+    let (mut piece, mut length) = (Bytes::from(head), 0_u64);
     loop {
-        length += piece.len() as u64;
+        length = length.saturating_add(piece.len() as u64);
         if let Some(refusal) = checks::room(length, machine) {
             return Err(refusal.into());
         }

@@ -25,7 +25,7 @@ impl Tried {
     /// With this generation booted once more.
     pub(crate) fn and(self, generation: i64) -> Self {
         let times = if self.generation == generation { self.times } else { 0 };
-        Self { generation, times: times + 1 }
+        Self { generation, times: times.saturating_add(1) }
     }
 
     /// Notes it, durably.

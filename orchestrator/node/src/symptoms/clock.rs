@@ -43,7 +43,7 @@ impl Skew {
             }
             (Some(_), None) | (None, Some(_)) => true,
         };
-        self.against = if is_news { self.against + 1 } else { 0 };
+        self.against = if is_news { self.against.saturating_add(1) } else { 0 };
         if self.against == LOOKS {
             (self.told, self.against) = (seen, 0);
         }
@@ -66,7 +66,7 @@ fn skew(readings: &[Reading], limit: u64) -> Option<(i64, Finding)> {
         let least =
             off.iter().map(|it| it.ahead_milliseconds).min_by_key(|it| it.unsigned_abs())?;
         let peers: Vec<&str> = off.iter().map(|it| it.peer.as_str()).collect();
-        let seconds = (least.unsigned_abs() + 500) / 1000;
+        let seconds = least.unsigned_abs().saturating_add(500) / 1000;
         let message = format!("its clock is {seconds} s {side} that of {}", peers.join(" and "));
         let finding = Finding { condition: "ClockSkewed", reason, message };
         (2 * off.len() > readings.len()).then_some((least, finding))

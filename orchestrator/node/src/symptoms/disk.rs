@@ -43,8 +43,8 @@ impl Counts {
         let [reads, _, read, _, writes, _, written, _, in_flight, busy_milliseconds] =
             *numbers.first_chunk::<10>()?;
         let discards = numbers.get(11).copied().unwrap_or_default();
-        let finished = reads + writes + discards;
-        Some(Self { finished, sectors: read + written, busy_milliseconds, in_flight })
+        let finished = reads.saturating_add(writes).saturating_add(discards);
+        Some(Self { finished, sectors: read.saturating_add(written), busy_milliseconds, in_flight })
     }
 }
 
@@ -68,26 +68,27 @@ impl Pace {
         let hangs = finished == 0 && before.in_flight > 0 && now.in_flight > 0;
         let counted = now.busy_milliseconds.saturating_sub(before.busy_milliseconds);
         let busy = if hangs { between } else { Duration::from_millis(counted).min(between) };
-        let work = finished + now.sectors.saturating_sub(before.sectors) / SECTORS_A_REQUEST;
-        let each = busy / u32::try_from(work.max(1)).unwrap_or(u32::MAX);
-        let limit = SLOW * self.factor;
+        let work =
+            finished.saturating_add(now.sectors.saturating_sub(before.sectors) / SECTORS_A_REQUEST);
+        let each = busy.checked_div(u32::try_from(work).unwrap_or(u32::MAX)).unwrap_or(busy);
+        let limit = SLOW.saturating_mul(self.factor);
         self.idle_looks = if finished == 0 && !hangs { self.idle_looks.wrapping_add(1) } else { 0 };
         if each >= DYING.max(limit) {
-            self.dying += busy;
+            self.dying = self.dying.saturating_add(busy);
         } else if finished > 0 {
             self.dying = Duration::ZERO;
         }
         if each >= limit {
-            self.slow = (self.slow.0 + busy, self.slow.1 + finished);
+            self.slow = (self.slow.0.saturating_add(busy), self.slow.1.saturating_add(finished));
             self.quick_looks = 0;
         } else if finished > 0 {
             self.slow = (Duration::ZERO, 0);
-            let is_quick = each < limit / 2;
+            let is_quick = each < limit.checked_div(2).unwrap_or_default();
             self.quick_looks = if is_quick { self.quick_looks.saturating_add(1) } else { 0 };
         }
         if self.quick_looks >= LOOKS {
             self.told = None;
-        } else if self.told.is_none() && self.slow.0 >= LASTS * self.factor {
+        } else if self.told.is_none() && self.slow.0 >= LASTS.saturating_mul(self.factor) {
             self.told = Some(self.finding());
         }
     }
@@ -108,7 +109,7 @@ impl Pace {
 
     fn dying(&self) -> Option<Finding> {
         let Finding { message, .. } = self.told.as_ref()?;
-        let lasts = DYING_LASTS * self.factor;
+        let lasts = DYING_LASTS.saturating_mul(self.factor);
         let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
         (self.dying >= lasts).then(|| failing::stays_slow(words()))
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use podium_types::time::InstantExt as _;
 use ring::hmac;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
@@ -110,7 +111,7 @@ impl Echo {
         }
         let mut all = vec![Answers::default(); asked.len()];
         let mut missing: usize = asked.iter().map(|(_, sizes)| sizes.len()).sum();
-        let mut until = began + patience;
+        let mut until = began.saturating_add(patience);
         while missing > 0
             && let Ok(Some((words, at, own))) = timeout_at(until, self.arrivals.recv()).await
         {
@@ -119,11 +120,11 @@ impl Echo {
             let Some(answers) = answers.filter(|_| words.round == self.round) else { continue };
             missing -= 1;
             answers.sizes.push(words.size);
-            let half = i64::try_from((at - began).as_millis() / 2).unwrap_or(i64::MAX);
+            let half = i64::try_from(at.duration_since(began).as_millis() / 2).unwrap_or(i64::MAX);
             let ahead = own.saturating_sub(half).saturating_sub(words.time_milliseconds);
             answers.clock.get_or_insert((ahead, half.unsigned_abs()));
             if all.iter().all(|it| it.sizes.contains(&SMALL_BYTES)) {
-                until = until.min(at + patience / 5);
+                until = until.min(at.saturating_add(patience.checked_div(5).unwrap_or_default()));
             }
         }
         all

@@ -46,7 +46,8 @@ impl Neighbours {
             .ok();
         directory.mark_changed();
         let (ways, limit, skew) = Default::default();
-        Self { name, directory, mtu_bytes, patience: PATIENCE * factor, echo, ways, limit, skew }
+        let patience = PATIENCE.saturating_mul(factor);
+        Self { name, directory, mtu_bytes, patience, echo, ways, limit, skew }
     }
 
     /// Asks all once, and goes on with those whose large packet is missing.

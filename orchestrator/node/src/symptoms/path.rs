@@ -39,6 +39,10 @@ impl Way {
     }
 
     /// What to send in the next round, in this order.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "16-bit sizes, of which `passes` is the smaller"
+    )]
     pub(super) fn sizes(&self) -> Vec<u16> {
         let mut sizes = vec![self.claimed];
         if self.misses > 0 {
@@ -55,7 +59,7 @@ impl Way {
     /// Takes in which of [`Way::sizes`] were answered.
     pub(super) fn learn(&mut self, answered: &[u16]) {
         let Some(largest) = answered.iter().copied().max() else {
-            self.silences += 1;
+            self.silences = self.silences.saturating_add(1);
             if self.silences == SILENCES {
                 *self = Self::new(self.claimed);
             }

@@ -68,7 +68,7 @@ impl Log {
             // No entry is so long: a power cut has left it.
             let used = if used == 0 && is_cut { text.len() } else { used };
             if used > 0 {
-                mark.offset += used as u64;
+                mark.offset = mark.offset.saturating_add(used as u64);
                 return Ok(Some((mark, lines)));
             }
         }

@@ -157,11 +157,11 @@ impl Connection {
         vote: Vote,
         snapshot: &Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, CallError> {
-        let mut offset = 0;
-        let mut stuck = 0;
+        let mut offset = 0_u64;
+        let mut stuck = 0_u32;
         loop {
             let bytes = self.read_part(snapshot, offset).await?;
-            let is_last = offset + bytes.len() as u64 >= snapshot.bytes;
+            let is_last = offset.saturating_add(bytes.len() as u64) >= snapshot.bytes;
             let installing = if is_last { (snapshot.bytes / INSTALL_BYTES) as u32 } else { 0 };
             let part = v1::SnapshotPart {
                 vote: ballot(&vote),
@@ -172,13 +172,13 @@ impl Connection {
                 offset,
                 bytes,
             };
-            let patience = self.timings.snapshot_part * (1 + installing);
+            let patience = self.timings.snapshot_part.saturating_mul(installing.saturating_add(1));
             match self.call::<R, _>(MessageKind::Snapshot, &part, patience).await? {
                 v1::Reply::SnapshotInstalled(vote) | v1::Reply::HigherVote(vote) => {
                     return Ok(SnapshotResponse::new(super::vote(vote)));
                 }
                 v1::Reply::SnapshotNext(next) => {
-                    stuck = if next > offset { 0 } else { stuck + 1 };
+                    stuck = if next > offset { 0 } else { stuck.saturating_add(1) };
                     offset = next;
                 }
                 v1::Reply::SnapshotCorrupt => {
@@ -225,7 +225,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         // A slow disk must not turn a large append into an endless series of them.
         let patience = match entries.is_empty() {
             true => option.hard_ttl(),
-            false => option.hard_ttl().max(self.timings.election_max * 2),
+            false => option.hard_ttl().max(self.timings.election_max.saturating_mul(2)),
         };
         let request = v2::AppendRequest {
             vote: ballot(&rpc.vote),

@@ -259,7 +259,7 @@ impl DiskFile for MemoryFile {
             return now(Err(io::Error::other("the disk is broken")));
         }
         lock(&self.file).sync();
-        lock(&self.disk.folder).syncs += 1;
+        lock(&self.disk.folder).syncs = lock(&self.disk.folder).syncs.saturating_add(1);
         self.disk.note_sync();
         now(Ok(()))
     }

@@ -239,7 +239,7 @@ fn read_up_to(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
     let mut buffer = vec![0; length];
     let mut filled = 0;
     while filled < length {
-        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+        match file.read_at(&mut buffer[filled..], offset.saturating_add(filled as u64)) {
             Ok(0) => break,
             Ok(count) => filled += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -255,9 +255,9 @@ fn read_up_to(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
 fn fill_with_zeros(file: &File, length: u64) -> io::Result<()> {
     let mut offset = file.metadata()?.len();
     while offset < length {
-        let count = (length - offset).min(ZEROS.len() as u64) as usize;
+        let count = length.saturating_sub(offset).min(ZEROS.len() as u64) as usize;
         file.write_all_at(&ZEROS[..count], offset)?;
-        offset += count as u64;
+        offset = offset.saturating_add(count as u64);
     }
     file.sync_data()
 }

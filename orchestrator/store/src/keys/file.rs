@@ -75,7 +75,7 @@ impl EncryptedFile {
     async fn append(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut end = self.end.lock().await;
         let (first, begun) = &*end;
-        if offset != first * PIECE_BYTES + begun.len() as u64 {
+        if offset != first.saturating_mul(PIECE_BYTES).saturating_add(begun.len() as u64) {
             return Err(only_appended());
         }
         let (first, clear) = (*first, [begun, bytes].concat());
@@ -84,16 +84,21 @@ impl EncryptedFile {
         for (number, piece) in (first..).zip(clear.chunks(PIECE_BYTES as usize)) {
             self.key.encrypt(&self.place(number), piece, &mut out);
         }
-        self.file.write(HEAD_BYTES + first * WRITTEN_BYTES, out.into()).await?;
+        self.file
+            .write(HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES)), out.into())
+            .await?;
         let full = clear.len() as u64 / PIECE_BYTES;
-        *end = (first + full, clear[(full * PIECE_BYTES) as usize..].to_vec());
+        *end = (
+            first.saturating_add(full),
+            clear[full.saturating_mul(PIECE_BYTES) as usize..].to_vec(),
+        );
         Ok(())
     }
 
     async fn read_clear(&self, offset: u64, length: usize) -> io::Result<Bytes> {
         let (first, skipped) = (offset / PIECE_BYTES, (offset % PIECE_BYTES) as usize);
         let pieces = (skipped + length).div_ceil(PIECE_BYTES as usize);
-        let at = HEAD_BYTES + first * WRITTEN_BYTES;
+        let at = HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES));
         let mut written = Vec::from(self.file.read(at, pieces * WRITTEN_BYTES as usize).await?);
         let mut clear = Vec::with_capacity(written.len());
         for (number, piece) in (first..).zip(written.chunks_mut(WRITTEN_BYTES as usize)) {
@@ -114,7 +119,9 @@ impl DiskFile for EncryptedFile {
     fn length(&self) -> BoxFuture<'_, io::Result<u64>> {
         async move {
             let written = self.file.length().await?.saturating_sub(HEAD_BYTES);
-            Ok(written.saturating_sub(written.div_ceil(WRITTEN_BYTES) * OVERHEAD_BYTES as u64))
+            Ok(written.saturating_sub(
+                written.div_ceil(WRITTEN_BYTES).saturating_mul(OVERHEAD_BYTES as u64),
+            ))
         }
         .boxed()
     }

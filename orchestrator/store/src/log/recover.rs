@@ -87,8 +87,11 @@ pub(crate) async fn recover(
     let mut reader = Reader { keys, member, bugs, recovered: Recovered::default(), adrift: false };
     for (number, sequence) in sequences.iter().enumerate() {
         let later = &sequences[number + 1..];
-        let gap =
-            reader.recovered.segments.last().is_some_and(|last| last.sequence + 1 != *sequence);
+        let gap = reader
+            .recovered
+            .segments
+            .last()
+            .is_some_and(|last| last.sequence.saturating_add(1) != *sequence);
         let (file, bytes) = read_segment(disk, *sequence).await?;
         let end = if gap { Some((0, true)) } else { reader.replay(*sequence, &bytes)? };
         let Some((offset, bad)) = end else {
@@ -115,7 +118,8 @@ pub(crate) async fn recover(
     let mut recovered = reader.recovered;
     recovered.memory.flushed = recovered.memory.last();
     // Right behind what is kept: a gap in the numbers would be a lost file.
-    recovered.next_sequence = recovered.segments.last().map_or(1, |last| last.sequence + 1);
+    recovered.next_sequence =
+        recovered.segments.last().map_or(1, |last| last.sequence.saturating_add(1));
     Ok(recovered)
 }
 
@@ -173,7 +177,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn next_index(&self) -> u64 {
-        self.recovered.memory.last().map_or(0, |last| last.index + 1)
+        self.recovered.memory.last().map_or(0, |last| last.index.saturating_add(1))
     }
 
     /// Replays one file. The end of what is good in it, and whether something bad follows; `None`
@@ -217,7 +221,7 @@ impl Reader<'_> {
                 return Err(StoreError::Damaged { what });
             }
             let previous = segment.previous.map(Position::from);
-            let follows = previous.map_or(0, |it| it.index + 1) == self.next_index();
+            let follows = previous.map_or(0, |it| it.index.saturating_add(1)) == self.next_index();
             let anchors = std::mem::take(&mut self.adrift) && follows;
             if first && (self.recovered.segments.is_empty() || anchors) {
                 self.recovered.memory.previous = previous;
@@ -359,7 +363,7 @@ pub(crate) async fn cut(disk: &dyn Disk, recovered: &Recovered) -> Result<(), St
     let Some(damage) = recovered.damage else { return Ok(()) };
     let failed = |error| StoreError::disk("cutting the damaged log", error);
     let names = disk.list().await.map_err(failed)?;
-    let from = if damage.offset == 0 { damage.segment } else { damage.segment + 1 };
+    let from = if damage.offset == 0 { damage.segment } else { damage.segment.saturating_add(1) };
     for sequence in names.iter().filter_map(|name| sequence_of(name)).rev() {
         if sequence >= from {
             disk.remove(&segment_name(sequence)).await.map_err(failed)?;

@@ -19,19 +19,19 @@ impl<R: AsyncRuntime> Log<R> {
         let first = memory.first_index();
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
-            Bound::Excluded(index) => index + 1,
+            Bound::Excluded(index) => index.saturating_add(1),
             Bound::Unbounded => first,
         };
         let skipped = start.saturating_sub(first) as usize;
-        let mut taken = 0;
+        let mut taken = 0_u64;
         memory
             .entries
             .iter()
             .skip(skipped)
             .take_while(|entry| range.contains(&entry.log_id.index()))
             .take_while(|entry| {
-                let fits = taken == 0 || taken + entry_bytes(entry) <= limit_bytes;
-                taken += entry_bytes(entry);
+                let fits = taken == 0 || taken.saturating_add(entry_bytes(entry)) <= limit_bytes;
+                taken = taken.saturating_add(entry_bytes(entry));
                 fits
             })
             .cloned()
@@ -123,7 +123,7 @@ impl<R: AsyncRuntime> RaftLogStorage<TypeConfig<R>> for Log<R> {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let last = last.as_ref().map(position);
         tracing::trace!(?last, "truncate");
-        self.shared.memory().truncate(last.map_or(0, |last| last.index + 1));
+        self.shared.memory().truncate(last.map_or(0, |last| last.index.saturating_add(1)));
         self.send(Job::Truncate { last })
     }
 

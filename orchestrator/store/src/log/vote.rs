@@ -56,7 +56,7 @@ impl VoteFile {
 
     /// Returns when the vote is durable.
     pub(crate) async fn save(&mut self, vote: &Vote) -> io::Result<()> {
-        self.sequence += 1;
+        self.sequence = self.sequence.saturating_add(1);
         let v1::Ballot { term, voted_for, committed } = ballot(vote);
         let (member, sequence) = (self.member.0, self.sequence);
         let bytes = format::to_vec(&v1::Vote { member, sequence, term, voted_for, committed });

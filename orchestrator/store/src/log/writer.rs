@@ -132,7 +132,7 @@ impl<R: AsyncRuntime> Writer<R> {
     /// Waits for work, and takes all there is up to a limit. A close ends it.
     async fn take(&mut self) -> (Vec<Job<R>>, Option<oneshot::Sender<()>>) {
         let mut jobs = Vec::new();
-        let mut bytes = 0;
+        let mut bytes = 0_u64;
         while bytes < BATCH_BYTES {
             let next = match self.backlog.pop_front() {
                 Some(job) => Some(job),
@@ -143,7 +143,7 @@ impl<R: AsyncRuntime> Writer<R> {
                 None => break,
                 Some(Job::Close { done }) => return (jobs, Some(done)),
                 Some(job) => {
-                    bytes += job.bytes();
+                    bytes = bytes.saturating_add(job.bytes());
                     jobs.push(job);
                 }
             }
@@ -228,7 +228,7 @@ impl<R: AsyncRuntime> Writer<R> {
     }
 
     async fn truncate(&mut self, last: Option<Position>) -> io::Result<()> {
-        let from = last.map_or(0, |last| last.index + 1);
+        let from = last.map_or(0, |last| last.index.saturating_add(1));
         self.put(|durable| v1::Truncate { durable, from }).await?;
         self.last = last;
         Ok(())
@@ -254,7 +254,8 @@ impl<R: AsyncRuntime> Writer<R> {
     async fn put<T: format::Frozen>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
         let start = self.buffer.len();
         format::write(&record(self.synced), &mut self.buffer);
-        let end = self.tail.as_ref().map_or(u64::MAX, |tail| tail.reserved - tail.offset);
+        let end =
+            self.tail.as_ref().map_or(u64::MAX, |tail| tail.reserved.saturating_sub(tail.offset));
         if self.tail.is_some() && self.buffer.len() as u64 <= end {
             return Ok(());
         }
@@ -276,7 +277,7 @@ impl<R: AsyncRuntime> Writer<R> {
             self.segments.push_back(Segment { sequence: tail.sequence, last: self.last });
         }
         let sequence = self.next_sequence;
-        self.next_sequence += 1;
+        self.next_sequence = self.next_sequence.saturating_add(1);
         loop {
             match self.make_segment(sequence, record_bytes).await {
                 Ok(tail) => {
@@ -296,7 +297,8 @@ impl<R: AsyncRuntime> Writer<R> {
         let head = format::to_vec(&v1::Segment { durable: 0, member, sequence, previous });
         let offset = head.len() as u64;
         // A record may grow by the size of an offset when it moves here.
-        let reserved = self.segment_bytes.max(offset + record_bytes + 16);
+        let reserved =
+            self.segment_bytes.max(offset.saturating_add(record_bytes).saturating_add(16));
         let file = self.disk.create(&segment_name(sequence)).await?;
         file.reserve(reserved).await?;
         file.write_synced(0, Bytes::from(head)).await?;
@@ -325,10 +327,10 @@ impl<R: AsyncRuntime> Writer<R> {
         }
         self.shared.room.set_full(false);
         if let Some(tail) = &mut self.tail {
-            tail.offset = offset + length;
+            tail.offset = offset.saturating_add(length);
         }
         if !unsound {
-            self.synced = offset + length;
+            self.synced = offset.saturating_add(length);
         }
         self.shared.memory().set_flushed(self.last);
         Ok(())
@@ -347,7 +349,7 @@ impl<R: AsyncRuntime> Writer<R> {
         let Some(tail) = &mut self.tail else { return };
         let note = v1::Committed { durable: self.synced, position: position.into() };
         let bytes = format::to_vec(&note);
-        let end = tail.offset + bytes.len() as u64;
+        let end = tail.offset.saturating_add(bytes.len() as u64);
         if end > tail.reserved {
             return;
         }

@@ -46,7 +46,7 @@ async fn walk(file: &Arc<dyn DiskFile>, known: Option<&View>) -> Result<(State, 
             }
             let length = frame.length as u64;
             let state = content.finish(head)?;
-            return Ok((state, position + length));
+            return Ok((state, position.saturating_add(length)));
         } else {
             return Err(damaged(FormatError::Unknown { kind: frame.kind, version: frame.version }));
         }
@@ -71,7 +71,7 @@ struct Input<'a> {
 
 impl Input<'_> {
     fn position(&self) -> u64 {
-        self.offset - (self.window.len() - self.begin) as u64
+        self.offset.saturating_sub((self.window.len() - self.begin) as u64)
     }
 
     /// The next frame, without taking it.
@@ -98,7 +98,7 @@ impl Input<'_> {
             .read(self.offset, READ_BYTES)
             .await
             .map_err(|error| StoreError::disk("reading a snapshot", error))?;
-        self.offset += bytes.len() as u64;
+        self.offset = self.offset.saturating_add(bytes.len() as u64);
         self.window.extend_from_slice(&bytes);
         Ok(!bytes.is_empty())
     }
@@ -138,7 +138,7 @@ impl Content {
 
     fn records(&mut self, block: v1::SnapshotRecords, known: Option<&View>) {
         let Some(known) = known else {
-            self.passed += block.records.len() as u64;
+            self.passed = self.passed.saturating_add(block.records.len() as u64);
             return;
         };
         for record in block.records.into_iter().map(Record::from) {
@@ -154,12 +154,12 @@ impl Content {
                 Outcome::Refused { guard, current } => Kept::Refused(Arc::new((guard, current))),
             };
             self.outcomes.restore(index, TransactionId(id), kept);
-            self.outcome_count += 1;
+            self.outcome_count = self.outcome_count.saturating_add(1);
         }
     }
 
     fn finish(self, head: v1::SnapshotHead) -> Result<State, StoreError> {
-        if self.view.len() as u64 + self.passed != head.records
+        if (self.view.len() as u64).saturating_add(self.passed) != head.records
             || self.outcome_count != head.outcomes
         {
             return Err(damaged(FormatError::Corrupt));

@@ -54,14 +54,16 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     fn following(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> BTreeSet<MemberId> {
-        let (now, patience) = (R::Instant::now(), self.config.timings.election_max * 5);
+        let (now, patience) =
+            (R::Instant::now(), self.config.timings.election_max.saturating_mul(5));
         let last = metrics.last_log_index.unwrap_or(0);
         let answered = metrics.heartbeat.iter().flatten();
-        let answers = answered.filter(|(_, at)| at.is_some_and(|at| now < *at + patience));
+        let answers = answered
+            .filter(|(_, at)| at.is_some_and(|at| now.saturating_duration_since(*at) < patience));
         let held = |id: &MemberId| metrics.replication.as_ref()?.get(id)?.as_ref();
-        let follows = answers
-            .map(|(id, _)| *id)
-            .filter(|id| held(id).is_some_and(|held| held.index() + BEHIND_MAX >= last));
+        let follows = answers.map(|(id, _)| *id).filter(|id| {
+            held(id).is_some_and(|held| held.index().saturating_add(BEHIND_MAX) >= last)
+        });
         follows.chain([self.member()]).collect()
     }
 

@@ -37,7 +37,7 @@ pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<Me
         select(all, pin!(core.until_led(&others))).await;
     };
     // Late or not, who is silent now is taken for gone.
-    let _ = R::timeout(core.config.timings.election_max * PATIENCE, enough).await;
+    let _ = R::timeout(core.config.timings.election_max.saturating_mul(PATIENCE), enough).await;
     if !core.fence.is_superseded() {
         core.fence.has_asked();
         core.raft.runtime_config().elect(!core.is_damaged());

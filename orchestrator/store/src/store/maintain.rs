@@ -120,12 +120,19 @@ impl<R: AsyncRuntime> Core<R> {
     async fn compact(&self, marks: &mut Marks<R>) {
         let now = R::Instant::now();
         let timings = &self.config.timings;
-        let due = marks.passed.back().is_none_or(|(at, _)| now - *at >= timings.compaction);
+        let due = marks
+            .passed
+            .back()
+            .is_none_or(|(at, _)| now.saturating_duration_since(*at) >= timings.compaction);
         if due {
             marks.passed.push_back((now, self.replica.view().revision()));
         }
         let mut before = None;
-        while marks.passed.front().is_some_and(|(at, _)| now - *at >= timings.history) {
+        while marks
+            .passed
+            .front()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) >= timings.history)
+        {
             before = marks.passed.pop_front().map(|(_, revision)| revision);
         }
         let Some(before) = before else { return };

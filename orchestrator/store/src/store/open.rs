@@ -194,8 +194,10 @@ async fn load(
         }
         Err(error) => return Err(error),
     };
-    let base =
-        state.as_ref().and_then(|state| state.applied).map_or(0, |applied| applied.index + 1);
+    let base = state
+        .as_ref()
+        .and_then(|state| state.applied)
+        .map_or(0, |applied| applied.index.saturating_add(1));
     let hole = recovered.memory.previous.is_some_and(|previous| previous.index >= base);
     let damage = lost
         .or_else(|| hole.then(|| "the log does not reach back to the snapshot".to_owned()))
@@ -284,7 +286,7 @@ fn raft_config(config: &Config, elects: bool) -> Result<RaftConfig, StoreError> 
         // Entries go to the followers while they are being synced here. A leader that came back in
         // the same term without the last of them would give their places to others.
         enable_leader_restore: Some(false),
-        backoff: format!("{}ms", millis(timings.heartbeat) * 2),
+        backoff: format!("{}ms", millis(timings.heartbeat).saturating_mul(2)),
         ..RaftConfig::default()
     }
     .validate()

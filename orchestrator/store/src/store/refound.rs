@@ -98,7 +98,7 @@ pub(super) async fn found<R: AsyncRuntime>(
     }
     let last = last.max(applied);
     if last.is_none_or(|last| last.term < term) {
-        let index = last.map_or(0, |last| last.index + 1);
+        let index = last.map_or(0, |last| last.index.saturating_add(1));
         let payload = EntryPayload::Membership(raft_membership(&alone));
         let entry = Entry { log_id: log_id(Position { term, index }), payload };
         let appended = log.blocking_append([entry]).await;

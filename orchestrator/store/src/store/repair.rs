@@ -48,7 +48,9 @@ impl<R: AsyncRuntime> Core<R> {
         let wanted = self.repair.lock().unwrap_or_else(PoisonError::into_inner).wanted;
         match wanted {
             Some((position, _)) if self.log.holds(position) => self.declare_whole().await,
-            Some((position, looks)) if looks < LOOKS => self.want(Some((position, looks + 1))),
+            Some((position, looks)) if looks < LOOKS => {
+                self.want(Some((position, looks.saturating_add(1))));
+            }
             Some(_) | None => {
                 let asked = self.ask_what_to_hold().await;
                 self.want(asked.map(|position| (position, 0)));

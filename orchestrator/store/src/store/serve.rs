@@ -257,7 +257,7 @@ impl<R: AsyncRuntime> Core<R> {
             incoming.take_if(|_| !passes(&error));
             return Err(no_room(&error));
         }
-        expected.offset += length;
+        expected.offset = expected.offset.saturating_add(length);
         if expected.offset < part.total && length > 0 {
             return Ok(v1::Reply::SnapshotNext(expected.offset));
         }

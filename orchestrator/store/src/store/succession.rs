@@ -41,6 +41,10 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// When this member may ask for votes, if the leader is not heard until then.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "configured timings, times the number of voters"
+    )]
     fn turn(&self) -> R::Instant {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();

@@ -153,7 +153,9 @@ fn take<'a>(step: &Step, rest: &[Step], value: &'a Value, visits: &mut usize) ->
         return None;
     }
     let mut all = items.iter().chain(entries.into_iter().flat_map(|map| map.values()));
-    let place = |at: i64| usize::try_from(if at < 0 { at + items.len() as i64 } else { at }).ok();
+    let place = |at: i64| {
+        usize::try_from(if at < 0 { at.saturating_add(items.len() as i64) } else { at }).ok()
+    };
     match step {
         Step::Field(name) => follow(rest, value.get(name)?, visits),
         Step::Index(at) => follow(rest, items.get(place(*at)?)?, visits),

@@ -12,7 +12,7 @@ pub fn age(duration: Duration) -> String {
 
 /// The time from one moment to another. A moment slightly ahead (clocks differ) is no time ago.
 pub(super) fn between(from: Timestamp, to: Timestamp) -> String {
-    let milliseconds = to.as_millisecond() - from.as_millisecond();
+    let milliseconds = to.as_millisecond().saturating_sub(from.as_millisecond());
     if milliseconds < -1999 {
         return "<invalid>".to_owned();
     }

@@ -48,7 +48,9 @@ async fn session_of(
         match news {
             News::Members(list) => members(list),
             News::Pause { seconds } => {
-                patience = PATIENCE - REMINDER + Duration::from_secs(seconds.into());
+                patience = PATIENCE
+                    .saturating_sub(REMINDER)
+                    .saturating_add(Duration::from_secs(seconds.into()));
             }
             News::More(changes) => earlier.extend(changes),
             News::Packed(packed) => match unpack(&packed) {

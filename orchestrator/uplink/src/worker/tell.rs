@@ -121,7 +121,7 @@ impl<'a, W: AsyncWrite + Unpin> Listener<'a, W> {
 
     async fn say_pause(&mut self) -> Result<(), FrameError> {
         let times = self.desk.feeds.followers().div_ceil(REMINDED_MAX).max(1);
-        let pause = REMINDER * u32::try_from(times).unwrap_or(u32::MAX);
+        let pause = REMINDER.saturating_mul(u32::try_from(times).unwrap_or(u32::MAX));
         if self.detail == Detail::Whole || pause == self.pause {
             return Ok(());
         }

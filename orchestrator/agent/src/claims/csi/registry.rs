@@ -115,7 +115,7 @@ async fn register(claims: Arc<Claims>, socket: Socket) {
     while let Err(error) = attempt(&claims, &socket).await {
         tracing::debug!(socket = %socket.0.display(), %error, "no CSI driver has registered");
         tokio::time::sleep(wait).await;
-        wait = AGAIN_LONGEST.min(wait * 2);
+        wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
     }
 }
 
@@ -177,6 +177,6 @@ async fn tell(claims: &Claims, name: &str) -> Result<(), StorageError> {
             told => return told,
         }
         tokio::time::sleep(wait).await;
-        wait = AGAIN_LONGEST.min(wait * 2);
+        wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
     }
 }

@@ -38,13 +38,14 @@ impl WebhookCalls {
         let rejection = match called {
             Ok(verdict) => verdict.outcome.is_err().then_some("no_error"),
             Err(_) if webhook.fails_open => {
-                self.passed_over.change([name, kind], |count| *count += 1);
+                self.passed_over.change([name, kind], |count| *count = count.saturating_add(1));
                 None
             }
             Err(_) => Some("calling_webhook_error"),
         };
         if let Some(error) = rejection {
-            self.rejections.change([error, name, operation, kind], |count| *count += 1);
+            self.rejections
+                .change([error, name, operation, kind], |count| *count = count.saturating_add(1));
         }
         let rejected = if rejection.is_some() { "true" } else { "false" };
         self.times.change([name, operation, rejected, kind], |times| times.note(time, 1));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use podium_store::Revision;
 use podium_types::kind::resources;
 use podium_types::kinds::apiregistration::api_service;
+use podium_types::time::InstantExt as _;
 use podium_types::{ObjectKey, Step};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -85,7 +86,7 @@ impl Aggregator {
             if let Some(step) = step.filter(|_| standing.leads)
                 && !self.write(step).await
             {
-                next = Instant::now() + AGAIN;
+                next = Instant::now().saturating_add(AGAIN);
             }
             let (service, slices) = (service.storage_key(), availability::slices(namespace));
             tokio::select! {
@@ -110,7 +111,7 @@ impl Aggregator {
             Ok(pods) => (server.callee.clone(), server.trusts_anybody, pods),
             Err(verdict) => {
                 self.doubt(server);
-                return (verdict, Instant::now() + PAUSE);
+                return (verdict, Instant::now().saturating_add(PAUSE));
             }
         };
         let check = match known.filter(|it| it.grounds == grounds && Instant::now() < it.next) {
@@ -118,7 +119,7 @@ impl Aggregator {
             None => {
                 let verdict = self.check(server).await;
                 let pause = if verdict.0 == PASSED { PAUSE } else { PAUSE_AFTER_FAILURE };
-                Check { grounds, verdict, next: Instant::now() + pause }
+                Check { grounds, verdict, next: Instant::now().saturating_add(pause) }
             }
         };
         let check = last.insert(check);

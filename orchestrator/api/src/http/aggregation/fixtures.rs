@@ -47,7 +47,7 @@ impl Aggregator {
                 // In a new cluster the namespace may not be there yet.
                 tracing::debug!(message = status.message, "cannot write yet");
                 tokio::time::sleep(pause).await;
-                pause = LONGEST_PAUSE.min(pause * 2);
+                pause = LONGEST_PAUSE.min(pause.saturating_mul(2));
                 continue;
             }
             pause = AGAIN;

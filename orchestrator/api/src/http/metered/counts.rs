@@ -79,12 +79,13 @@ impl Class {
 
 impl Counts {
     pub(super) fn begin(&self, class: &Class) {
-        self.books().under_way[class.kind()] += 1;
+        let mut books = self.books();
+        books.under_way[class.kind()] = books.under_way[class.kind()].saturating_add(1);
     }
 
     pub(super) fn end(&self, mut class: Class, code: u16, time: Duration) {
         let mut books = self.books();
-        books.under_way[class.kind()] -= 1;
+        books.under_way[class.kind()] = books.under_way[class.kind()].saturating_sub(1);
         let room = if class.is_built_in && code < 400 { MOST_CLASSES } else { MOST_CLASSES / 2 };
         // Two classes with the same labels would be one series twice.
         let is_timed = !std::mem::take(&mut class.goes_on);
@@ -95,7 +96,9 @@ impl Counts {
         }
         let tally = books.classes.entry(class).or_default();
         let has_room = tally.codes.len() < MOST_CODES || tally.codes.contains_key(&code);
-        *tally.codes.entry(if has_room { code } else { code / 100 * 100 }).or_default() += 1;
+        let code = if has_room { code } else { code.saturating_sub(code % 100) };
+        let total = tally.codes.entry(code).or_default();
+        *total = total.saturating_add(1);
         tally.times.note(time, u32::from(is_timed));
     }
 

@@ -154,8 +154,7 @@ impl Server {
         let slices = self.pipeline.list(&proxy, &slices, &options).await?;
         let slices: Vec<Value> = slices.items.iter().map(Served::value).collect();
         let mut ready = endpoints::ready(&slices, port, namespace);
-        if !ready.is_empty() {
-            let first = SystemIds.random() % ready.len() as u128;
+        if let Some(first) = SystemIds.random().checked_rem(ready.len() as u128) {
             ready.rotate_left(first as usize);
         }
         let pods = self.pipeline.collection(&resources::PODS, namespace)?;

@@ -22,7 +22,7 @@ impl Counts {
     }
 
     pub(super) fn refused(&self, level: &str, reason: &str) {
-        self.refusals.change([level, reason], |count| *count += 1);
+        self.refusals.change([level, reason], |count| *count = count.saturating_add(1));
     }
 
     /// `levels`: as [`crate::fairness::Hall::levels`] gives them.

@@ -84,14 +84,14 @@ impl<'a> Pass<'a> {
             Stage::Placed => self.rest(pod, case),
             Stage::Bound { until } if now < *until => {
                 self.hold(pod, case);
-                self.plan.wake(*until - now);
+                self.plan.wake(until.saturating_sub(now));
             }
             Stage::Bound { .. } => {
                 let message = "an extender says that it has bound the pod, and has not".to_owned();
                 self.give_up(pod, case, "SchedulerError", message);
             }
             Stage::Failed(why) => self.give_up(pod, case, "SchedulerError", why.clone()),
-            Stage::Resting { until } if now < *until => self.plan.wake(*until - now),
+            Stage::Resting { until } if now < *until => self.plan.wake(until.saturating_sub(now)),
             Stage::Resting { until } => self.docket.due.push((*until, pod, case)),
         }
     }
@@ -154,7 +154,11 @@ impl<'a> Pass<'a> {
         let (group, candidates) = (self.group_of(pod), &self.candidates);
         let scores = advice.nodes.iter().filter_map(|(name, points)| {
             let node = candidates.find(name)?;
-            Some((group.score(candidates, node)? + score::of_points(*points), Reverse(node), name))
+            Some((
+                group.score(candidates, node)?.saturating_add(score::of_points(*points)),
+                Reverse(node),
+                name,
+            ))
         });
         let Some((_, Reverse(node), name)) = scores.max() else { return self.forget(pod) };
         let may_delegate = may_delegate && group.volumes.are_ready();
@@ -201,7 +205,7 @@ impl<'a> Pass<'a> {
 
     fn rest(&mut self, pod: &Pod, case: &Case) {
         let rest = FIRST_REST.saturating_mul(2_u32.saturating_pow(case.failures)).min(LONGEST_REST);
-        let stage = Stage::Resting { until: self.now.monotonic + rest };
+        let stage = Stage::Resting { until: self.now.monotonic.saturating_add(rest) };
         self.note(pod, Case { failures: case.failures.saturating_add(1), stage, ..case.clone() });
         self.plan.wake(rest);
     }

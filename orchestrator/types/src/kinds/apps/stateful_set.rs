@@ -170,6 +170,9 @@ fn host_names(report: &mut Report, set: &Value) {
     }
     let first = &spec["ordinals"]["start"];
     report.not_negative(&path.child("ordinals").child("start"), first);
-    let end = first.as_i64().unwrap_or_default() + spec["replicas"].as_i64().unwrap_or_default();
+    let end = first
+        .as_i64()
+        .unwrap_or_default()
+        .saturating_add(spec["replicas"].as_i64().unwrap_or_default());
     workload::numbered_hosts(report, object::name(set), end);
 }

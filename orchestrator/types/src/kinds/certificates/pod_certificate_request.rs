@@ -190,11 +190,13 @@ fn times(report: &mut Report, path: &Path<'_>, status: &Value, most_seconds: i64
     else {
         return;
     };
-    if !(SECONDS_MIN..=most_seconds).contains(&(until - from)) {
+    if !(SECONDS_MIN..=most_seconds).contains(&until.saturating_sub(from)) {
         let why = format!("must be {SECONDS_MIN} to {most_seconds} seconds after notBefore");
         report.invalid(&path.child("notAfter"), text(status, "notAfter"), &why);
     }
-    if !(from + MARGIN_SECONDS..=until - MARGIN_SECONDS).contains(&refresh) {
+    if !(from.saturating_add(MARGIN_SECONDS)..=until.saturating_sub(MARGIN_SECONDS))
+        .contains(&refresh)
+    {
         let why = format!(
             "must be between notBefore and notAfter, and at least {MARGIN_SECONDS} seconds from both"
         );

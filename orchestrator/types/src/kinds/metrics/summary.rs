@@ -195,7 +195,7 @@ pub(super) fn cells(metrics: &Value, parts: &[Value]) -> Vec<Value> {
             .iter()
             .filter_map(|part| crate::quantity::of(&part["usage"][resource]))
             .map(unit)
-            .sum()
+            .fold(0, i64::saturating_add)
     };
     vec![
         name(metrics),

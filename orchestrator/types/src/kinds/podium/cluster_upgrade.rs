@@ -187,7 +187,7 @@ pub fn minute_of_day(text: &str) -> Option<u32> {
         part.parse::<u32>().ok().filter(|number| digits && *number < below)
     };
     let (hour, minute) = text.split_once(':')?;
-    Some(number(hour, 24)? * 60 + number(minute, 60)?)
+    Some(number(hour, 24)?.saturating_mul(60).saturating_add(number(minute, 60)?))
 }
 
 /// Which version the machines of a cluster are to run.

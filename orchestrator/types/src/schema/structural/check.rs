@@ -340,7 +340,7 @@ fn identity(keys: &[Box<str>], item: &Value) -> Value {
 
 fn is_multiple(value: &Value, factor: f64) -> bool {
     if let (Some(value), Some(factor @ 1..)) = (value.as_i64(), number(factor).as_i64()) {
-        return value % factor == 0;
+        return value.checked_rem(factor) == Some(0);
     }
     // Tenths are not exact.
     let times = value.as_f64().unwrap_or_default() / factor;

@@ -189,18 +189,21 @@ fn digits(text: &str) -> Vec<u32> {
     letters.take(20).map(digit).collect::<Option<_>>().unwrap_or_default()
 }
 
+#[allow(clippy::arithmetic_side_effects, reason = "a few decimal digits")]
 fn isbn10(text: &str) -> bool {
     let digits = digits(text);
     let sum: u32 = digits.iter().zip(1..).map(|(digit, place)| digit * place).sum();
     digits.len() == 10 && sum.is_multiple_of(11)
 }
 
+#[allow(clippy::arithmetic_side_effects, reason = "a few decimal digits")]
 fn isbn13(text: &str) -> bool {
     let digits = digits(text);
     let sum: u32 = digits.iter().zip([1, 3].iter().cycle()).map(|(it, weight)| it * weight).sum();
     digits.len() == 13 && !digits.contains(&10) && sum.is_multiple_of(10)
 }
 
+#[allow(clippy::arithmetic_side_effects, reason = "a few decimal digits")]
 fn credit_card(text: &str) -> bool {
     let digits = digits(text);
     let weighed = digits.iter().rev().zip([1, 2].iter().cycle()).map(|(it, weight)| it * weight);

@@ -30,7 +30,8 @@ impl HeaderReader {
         while !block.is_empty() {
             let before = self.0.total_in();
             let done = self.0.decompress_vec(block, &mut plain, FlushDecompress::Sync);
-            let taken = usize::try_from(self.0.total_in() - before).unwrap_or(usize::MAX);
+            let taken =
+                usize::try_from(self.0.total_in().saturating_sub(before)).unwrap_or(usize::MAX);
             block = block.get(taken..).unwrap_or_default();
             match done {
                 Err(error) if error.needs_dictionary().is_some() => {

@@ -123,7 +123,9 @@ impl Schedule {
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let from = after.as_second();
         let due = match &self.0 {
-            Rule::Every { seconds } => (from - from.rem_euclid(*seconds)).checked_add(*seconds)?,
+            Rule::Every { seconds } => {
+                from.saturating_sub(from.rem_euclid(*seconds)).checked_add(*seconds)?
+            }
             Rule::Calendar(calendar) => calendar
                 .days_from(after, 1)
                 .find_map(|times| times.into_iter().filter(|time| *time > from).min())?,
@@ -136,7 +138,7 @@ impl Schedule {
     pub fn latest(&self, until: Timestamp) -> Option<Timestamp> {
         let to = until.as_second();
         let due = match &self.0 {
-            Rule::Every { seconds } => to - to.rem_euclid(*seconds),
+            Rule::Every { seconds } => to.saturating_sub(to.rem_euclid(*seconds)),
             Rule::Calendar(calendar) => calendar
                 .days_from(until, -1)
                 .find_map(|times| times.into_iter().filter(|time| *time <= to).max())?,
@@ -178,7 +180,11 @@ impl Calendar {
                 starts.push(start.later().ok()?);
             }
             for start in starts.into_iter().map(Timestamp::as_second) {
-                times.extend(self.minutes.all().map(|minute| start + 60 * i64::from(minute)));
+                times.extend(
+                    self.minutes
+                        .all()
+                        .map(|minute| start.saturating_add(i64::from(minute).saturating_mul(60))),
+                );
             }
         }
         Some(times)

@@ -89,8 +89,8 @@ impl fmt::Display for Indexes {
             write!(f, "{}{}", if place == 0 { "" } else { "," }, run.start)?;
             match run.len() {
                 0 | 1 => {}
-                2 => write!(f, ",{}", run.end - 1)?,
-                _ => write!(f, "-{}", run.end - 1)?,
+                2 => write!(f, ",{}", run.end.saturating_sub(1))?,
+                _ => write!(f, "-{}", run.end.saturating_sub(1))?,
             }
         }
         Ok(())

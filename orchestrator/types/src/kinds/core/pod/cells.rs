@@ -72,14 +72,15 @@ impl Summary {
         };
         self.total +=
             containers.iter().filter(|container| sidecar(str_at(container, &["name"]))).count();
-        let mut sidecar_restarts = 0;
+        let mut sidecar_restarts = 0_i64;
         let mut initializing = false;
         for (index, status) in list_at(pod, &["status", "initContainerStatuses"]).iter().enumerate()
         {
             let is_sidecar = sidecar(str_at(status, &["name"]));
             self.count_restarts(status);
             if is_sidecar {
-                sidecar_restarts += i64_at(status, &["restartCount"]).unwrap_or_default();
+                sidecar_restarts = sidecar_restarts
+                    .saturating_add(i64_at(status, &["restartCount"]).unwrap_or_default());
             }
             let terminated = status.get("state").and_then(|state| state.get("terminated"));
             if terminated.is_some_and(|end| i64_at(end, &["exitCode"]) == Some(0)) {
@@ -131,7 +132,8 @@ impl Summary {
     }
 
     fn count_restarts(&mut self, status: &Value) {
-        self.restarts += i64_at(status, &["restartCount"]).unwrap_or_default();
+        self.restarts =
+            self.restarts.saturating_add(i64_at(status, &["restartCount"]).unwrap_or_default());
         let ended =
             str_at(status, &["lastState", "terminated", "finishedAt"]).and_then(time::parse_time);
         self.last_restart = self.last_restart.max(ended);

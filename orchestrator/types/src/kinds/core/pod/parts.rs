@@ -31,7 +31,7 @@ pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
         new.clone_from(old);
         return;
     }
-    let generation = object::generation(old).max(1) + 1;
+    let generation = object::generation(old).max(1).saturating_add(1);
     object::set_metadata(&mut changed, "generation", Some(generation.into()));
     *new = changed;
 }

@@ -26,7 +26,7 @@ impl Span {
         let address: IpAddr = address.parse().ok()?;
         let width: u32 = if address.is_ipv4() { 32 } else { 128 };
         let host_bits = width.checked_sub(prefix.parse().ok()?)?;
-        let hosts = u128::MAX.checked_shr(128 - host_bits).unwrap_or_default();
+        let hosts = u128::MAX.checked_shr(128_u32.saturating_sub(host_bits)).unwrap_or_default();
         let bits = bits(address);
         Some(Self { first: like(address, bits & !hosts), last: like(address, bits | hosts) })
     }
@@ -37,8 +37,11 @@ impl Span {
         if self.size() <= 2 {
             return self;
         }
-        let last = bits(self.last) - u128::from(self.last.is_ipv4());
-        Self { first: like(self.first, bits(self.first) + 1), last: like(self.last, last) }
+        let last = bits(self.last).saturating_sub(u128::from(self.last.is_ipv4()));
+        Self {
+            first: like(self.first, bits(self.first).saturating_add(1)),
+            last: like(self.last, last),
+        }
     }
 
     /// Its lowest address.
@@ -50,7 +53,7 @@ impl Span {
     /// How many addresses it has.
     #[must_use]
     pub fn size(self) -> u128 {
-        (bits(self.last) - bits(self.first)).saturating_add(1)
+        bits(self.last).saturating_sub(bits(self.first)).saturating_add(1)
     }
 
     /// Whether it has this one.

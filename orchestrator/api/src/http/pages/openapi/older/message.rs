@@ -186,6 +186,7 @@ fn operation(operation: &Map<String, Value>) -> Message {
 }
 
 /// Several `ParametersItem`
+#[allow(clippy::arithmetic_side_effects, reason = "constant field numbers")]
 fn parameters(message: &mut Message, field: u32, parameters: &Value) {
     for parameter in parameters.as_array().into_iter().flatten() {
         let (mut own, place) = (Message::default(), parameter["in"].as_str());
