@@ -120,6 +120,7 @@ impl Sessions {
             Purpose::Trunk { node } => self.carry(node, session).await,
             Purpose::Streams => {
                 let (streams, machine) = (&*self.streams, &*self.machine);
+                streams::proxy::allow_backpressure(&session.stream);
                 let served = streams::serve::serve(session.stream, streams, machine).await;
                 served.map_err(|error| error.to_string())
             }

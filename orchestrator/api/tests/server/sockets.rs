@@ -155,3 +155,22 @@ async fn who_may_look_may_not_run() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exec_output_survives_client_traffic_after_the_exit() {
+    let server = with_pod().await;
+    let mut socket =
+        open(&server, "exec?command=echo&stdin=true&stdout=true", "v5.channel.k8s.io").await;
+    for bytes in [&b"\0hello"[..], b"\xff\0"] {
+        socket.send(Message::binary(bytes)).await.expect("sent");
+    }
+    // More than the socket buffers hold, so the server must still be reading after the command has exited.
+    for _ in 0..256 {
+        socket.send(Message::binary(vec![0; 64 << 10])).await.expect("the connection is open");
+    }
+    assert_eq!(next(&mut socket).await, Message::binary(&b"\x01"[..]));
+    assert_eq!(next(&mut socket).await, Message::binary(&b"\x01hello"[..]));
+    assert!(next(&mut socket).await.to_text().expect("text").contains("Success"));
+    assert!(next(&mut socket).await.is_close());
+    server.stop().await;
+}

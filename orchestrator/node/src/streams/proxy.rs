@@ -40,6 +40,27 @@ impl PodStreamProxy {
             Status::service_unavailable(format!("node {node} cannot be reached: {reason}"))
         })
     }
+
+    /// Only piped input can back up. Other sessions keep the timeout, and notice a dead node sooner.
+    async fn open_exec(
+        &self,
+        node: &str,
+        request: &ExecRequest,
+    ) -> Result<TlsStream<TcpStream>, Status> {
+        let session = self.open(node).await?;
+        if request.stdin && !request.tty {
+            allow_backpressure(&session);
+        }
+        Ok(session)
+    }
+}
+
+/// Clears `TCP_USER_TIMEOUT`, which also closes a healthy connection whose receiver pauses (tcp(7)). Keepalives and the
+/// retransmission limit still detect a dead peer.
+pub(crate) fn allow_backpressure(session: &TlsStream<TcpStream>) {
+    if let Err(error) = socket2::SockRef::from(session.get_ref().0).set_tcp_user_timeout(None) {
+        tracing::debug!(%error, "cannot clear TCP_USER_TIMEOUT");
+    }
 }
 
 /// Opens a session with a machine of the cluster; the error says why there is none.
@@ -75,7 +96,9 @@ impl PodStreams for PodStreamProxy {
     ) -> BoxFuture<'a, Result<ExecSession, Status>> {
         Box::pin(async move {
             match self.elsewhere(pod) {
-                Some(node) => remote::exec(self.open(node).await?, pod, request).await,
+                Some(node) => {
+                    remote::exec(self.open_exec(node, &request).await?, pod, request).await
+                }
                 None => self.local.exec(pod, request).await,
             }
         })
@@ -88,7 +111,9 @@ impl PodStreams for PodStreamProxy {
     ) -> BoxFuture<'a, Result<ExecSession, Status>> {
         Box::pin(async move {
             match self.elsewhere(pod) {
-                Some(node) => remote::attach(self.open(node).await?, pod, request).await,
+                Some(node) => {
+                    remote::attach(self.open_exec(node, &request).await?, pod, request).await
+                }
                 None => self.local.attach(pod, request).await,
             }
         })

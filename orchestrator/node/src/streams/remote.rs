@@ -17,7 +17,9 @@ use tokio::io::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::wire::{Answer, Ask, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up};
+use super::wire::{
+    Answer, Ask, BACKPRESSURE_LIMIT, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up,
+};
 use crate::worker::Session;
 
 /// A machine's report is a few KiB.
@@ -376,7 +378,7 @@ async fn say(
             },
             else => return std::future::pending().await,
         };
-        if let Err(error) = frame::say(outgoing, &up, PATIENCE).await {
+        if let Err(error) = frame::say(outgoing, &up, BACKPRESSURE_LIMIT).await {
             return error;
         }
     }

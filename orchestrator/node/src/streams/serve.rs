@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::{mpsc, oneshot};
 
-use super::wire::{Answer, Ask, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up};
+use super::wire::{
+    Answer, Ask, BACKPRESSURE_LIMIT, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up,
+};
 
 /// Parts that wait to be written: a slow client slows the program down, and holds no memory.
 const PARTS_WAITING: usize = 4;
@@ -143,14 +145,15 @@ where
                 Ok(part) => part,
                 Err(error) => {
                     let end = Down::Ended(End::Failed(error.to_string()));
-                    return frame::say(&mut outgoing, &end, PATIENCE).await;
+                    return frame::say(&mut outgoing, &end, BACKPRESSURE_LIMIT).await;
                 }
             };
             for chunk in part.chunks(PART_BYTES) {
-                frame::say(&mut outgoing, &Down::Output(chunk.to_vec()), PATIENCE).await?;
+                frame::say(&mut outgoing, &Down::Output(chunk.to_vec()), BACKPRESSURE_LIMIT)
+                    .await?;
             }
         }
-        frame::say(&mut outgoing, &Down::Ended(End::Complete), PATIENCE).await
+        frame::say(&mut outgoing, &Down::Ended(End::Complete), BACKPRESSURE_LIMIT).await
     };
     tokio::select! {
         sent = send => sent,
@@ -234,7 +237,7 @@ where
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let say = async {
         while let Some(part) = waiting.recv().await {
-            frame::say(&mut outgoing, &part, PATIENCE).await?;
+            frame::say(&mut outgoing, &part, BACKPRESSURE_LIMIT).await?;
             if matches!(part, Down::Ended(_)) {
                 return Ok(());
             }
@@ -255,7 +258,14 @@ where
         said = say => said,
         error = hear(&mut incoming, stdin, resize) => Err(error),
         () = follow => Ok(()),
-    }
+    }?;
+    // The API server closes first: input that met a closed socket would reset the connection, and discard undelivered output.
+    let _ = tokio::time::timeout(
+        BACKPRESSURE_LIMIT,
+        tokio::io::copy(&mut incoming, &mut tokio::io::sink()),
+    )
+    .await;
+    Ok(())
 }
 
 /// Passes a program's output on until it ends.

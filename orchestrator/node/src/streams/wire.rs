@@ -21,6 +21,9 @@ pub(super) const FRAME_BYTES: usize = 256 * 1024;
 pub(super) const PART_BYTES: usize = 32 * 1024;
 /// How long the other end may take for a frame that it owes, and to take one.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the other end may take to accept input or output, which a user's process consumes at its own pace. The kubelet's idle
+/// timeout for streams.
+pub(super) const BACKPRESSURE_LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
 
 /// What a session is for. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

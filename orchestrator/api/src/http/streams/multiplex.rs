@@ -3,6 +3,8 @@
 //! One reader takes the connection apart and one writer puts it together; between them and who uses a stream are short
 //! queues. So a slow user slows the whole connection down, and fills no memory: the clients know no windows.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -11,6 +13,9 @@ use crate::streams::{Connection, Reader, Writer};
 
 /// What is read of a program or a connection at once.
 pub(super) const PIECE_BYTES: usize = 16 * 1024;
+/// How long a client may take to read the last output and close the connection. If the server closed first, the client's next ping
+/// would cause a TCP reset, which discards the undelivered output. Five minutes allow for a pager.
+pub(super) const LINGER: Duration = Duration::from_secs(5 * 60);
 /// Parts that wait for a stream's user.
 const PARTS_WAITING: usize = 2;
 

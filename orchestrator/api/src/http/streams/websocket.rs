@@ -23,7 +23,7 @@ pub(super) use letters::Letters;
 use crate::http::reply::{self, Reply};
 use crate::status::Status;
 
-use super::multiplex::PIECE_BYTES;
+use super::multiplex::{LINGER, PIECE_BYTES};
 
 /// Clients send at most 32 KiB of input at a time; this is room enough, and not a way to fill the memory.
 const MOST_MESSAGE_BYTES: usize = 1024 * 1024;
@@ -124,12 +124,13 @@ impl From<Message> for Heard {
 pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = Message>) {
     let (mut sink, mut heard) = socket.split();
     let say = async {
-        let mut messages = std::pin::pin!(messages);
+        let mut messages = Box::pin(messages);
         while let Some(message) = messages.next().await {
             if sink.send(message).await.is_err() {
                 return;
             }
         }
+        drop(messages);
         close(sink).await;
     };
     // That it is gone is heard while there is nothing to say.
@@ -140,12 +141,13 @@ pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = M
     }
 }
 
-/// Closes a socket on which everything has been said.
+/// Starts the closing handshake, and keeps the connection open for [`LINGER`]. The caller must keep reading the socket meanwhile,
+/// and drop this future when the client closes.
 pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
     let close = CloseFrame { code: CloseCode::Normal, reason: "".into() };
-    // The client closes too; what it still sends is of no interest, nor whether it is there.
-    let _ = sink.send(Message::Close(Some(close))).await;
-    let _ = sink.close().await;
+    if sink.send(Message::Close(Some(close))).await.is_ok() {
+        tokio::time::sleep(LINGER).await;
+    }
 }
 
 /// The bytes of a socket's binary messages as one stream, wherever they were cut. Empty ones, which kubectl sends, are

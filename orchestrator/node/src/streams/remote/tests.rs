@@ -363,3 +363,14 @@ async fn a_machine_too_old_to_know_the_question_is_named_as_that() {
     assert_eq!(refused.code, 503);
     assert!(refused.message.contains("may be too old"), "{}", refused.message);
 }
+
+#[tokio::test(start_paused = true)]
+async fn remote_exec_waits_for_a_slow_reader() {
+    let (here, _node) = session();
+    let mut session = exec(here, &pod(), program(false)).await.expect("opened");
+    let mut stdin = session.stdin.take().expect("asked for");
+    tokio::spawn(async move { stdin.write_all(&vec![b'y'; 8 * PART_BYTES]).await });
+    tokio::time::sleep(10 * PATIENCE).await;
+    assert_eq!(all(&mut session.stdout).await.len(), 8 * PART_BYTES);
+    assert_eq!(session.exit.await, ExecExit::Code(7));
+}

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::http::streams::multiplex::{self, Input, Output, PIECE_BYTES, Part};
+use crate::http::streams::multiplex::{self, Input, LINGER, Output, PIECE_BYTES, Part};
 
 use super::frame::{self, Decoder, Frame, SpdyError};
 use super::headers::Headers;
@@ -17,8 +16,6 @@ use super::headers::Headers;
 const MOST_STREAMS: usize = 512;
 /// Frames that wait for the connection, of all streams.
 const FRAMES_WAITING: usize = 8;
-/// How long a client may take to close a connection on which everything has been said.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A stream that the client opened.
 pub(in super::super) struct Stream {
@@ -52,7 +49,7 @@ where
     // A connection that is closed with something unread takes back what was sent.
     let mut nowhere = tokio::io::sink();
     let rest = tokio::io::copy(&mut reader, &mut nowhere);
-    let _ = tokio::time::timeout(PATIENCE, rest).await;
+    let _ = tokio::time::timeout(LINGER, rest).await;
     Ok(())
 }
 
