@@ -281,7 +281,7 @@ fn published(standing: &Standing, uid: &str) -> Vec<(String, Published)> {
         let (path, block) = (user.target.clone(), standing.record.block);
         (
             source::name_of(volume).to_owned(),
-            Published { path, read_only, block, layers: Vec::new() },
+            Published { path, read_only, block, ..Published::default() },
         )
     };
     asker.volumes.iter().map(one).collect()

@@ -134,14 +134,14 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
     let mut mounts = mounts(config, pod, container, &paths, &environment, volumes)?;
     let devices = devices(container, volumes)?;
     mounts.extend(devices.iter().filter_map(device_mount));
-    let working_dir = container.working_dir.clone().filter(|dir| !dir.is_empty());
+    let working_dir = container.working_dir.as_ref().filter(|dir| !dir.is_empty());
     Ok(ContainerConfig {
         id: instance.id(),
         name: container.name.clone(),
         attempt: instance.attempt,
         args,
         env: environment.into_pairs(),
-        working_dir: working_dir.unwrap_or_else(|| image.working_dir.clone()),
+        working_dir: absolute(working_dir.unwrap_or(&image.working_dir)),
         run_as: run_as(context, pod_context, &image.user)?,
         layers: image.layers.iter().map(|layer| layer.to_string_lossy().into_owned()).collect(),
         upper_dir: text(paths.upper()),
@@ -157,6 +157,8 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
         log_path: log_path(instance),
         pid_namespace_of: None,
         devices,
+        anonymous_volumes: image.volumes.clone(),
+        anonymous_volume_dir: text(paths.root.join("volumes")),
     })
 }
 
@@ -177,10 +179,14 @@ fn mounts(
         container.volume_mounts.iter().flatten().any(|mount| same_path(&mount.mount_path, path))
     };
     let etc = etc_dir(config, uid);
+    let context = container.security_context.as_ref();
+    let read_only_root = context.and_then(|it| it.read_only_root_filesystem) == Some(true);
     for name in ["hosts", "hostname", "resolv.conf"] {
         let destination = format!("/etc/{name}");
         if !taken(&destination) {
-            mounts.push(file_mount(&etc.join(name), destination));
+            // The kubelet's hosts file is always writable; containerd's two files follow the root.
+            let read_only = read_only_root && name != "hosts";
+            mounts.push(Mount { read_only, ..file_mount(&etc.join(name), destination) });
         }
     }
     let message = container
@@ -188,7 +194,7 @@ fn mounts(
         .clone()
         .unwrap_or_else(|| "/dev/termination-log".to_owned());
     if !message.is_empty() && !taken(&message) {
-        mounts.push(file_mount(&paths.termination_message(), message));
+        mounts.push(file_mount(&paths.termination_message(), absolute(&message)));
     }
     Ok(mounts)
 }
@@ -221,6 +227,11 @@ fn volume_mount(
         sub_path: sub_path.unwrap_or_default(),
         destination: absolute(&mount.mount_path),
         read_only: mount.read_only == Some(true) || volume.read_only,
+        volume: mount.name.clone(),
+        recursive_read_only: podium_pod::is_recursively_read_only(mount),
+        // The termination log needs a mount point in the node's `/dev`, which runc too creates before it makes that read-only.
+        allow_mount_points: volume.pod_owned
+            || (volume.path == Path::new("/dev") && same_path(&mount.mount_path, "/dev")),
         propagation: match mount.mount_propagation.as_deref() {
             Some("HostToContainer") => Propagation::HostToContainer,
             Some("Bidirectional") => Propagation::Bidirectional,
@@ -258,7 +269,7 @@ fn absolute(path: &str) -> String {
 }
 
 fn same_path(left: &str, right: &str) -> bool {
-    Path::new(&absolute(left)).components().eq(Path::new(right).components())
+    Path::new(&absolute(left)).components().eq(Path::new(&absolute(right)).components())
 }
 
 fn run_as(
@@ -288,6 +299,8 @@ fn run_as(
         gid: id("runAsGroup", own(|context| context.run_as_group), pods(|pod| pod.run_as_group))?,
         supplemental_groups,
         non_root,
+        strict_groups: pod.and_then(|pod| pod.supplemental_groups_policy.as_deref())
+            == Some("Strict"),
     })
 }
 

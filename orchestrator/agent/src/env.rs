@@ -95,8 +95,9 @@ pub(crate) fn environment(
 ) -> Result<Environment, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut environment = Environment::default();
-    for entry in image {
-        let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
+    // As in containerd, an entry without `=` sets nothing.
+    let entries = image.iter().filter_map(|entry| entry.split_once('='));
+    for (name, value) in entries.filter(|(name, _)| !name.is_empty()) {
         environment.set(name, value.to_owned());
     }
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
@@ -132,6 +133,8 @@ pub(crate) fn command_line(
         |list: &[String]| list.iter().map(|text| environment.expand(text)).collect::<Vec<_>>();
     let command = container.command.as_deref().unwrap_or_default();
     let args = container.args.as_deref().unwrap_or_default();
+    // `ENTRYPOINT [""]` clears the entrypoint of a base image.
+    let entrypoint = if entrypoint == [""] { &[] } else { entrypoint };
     match (command.is_empty(), args.is_empty()) {
         (true, true) => [entrypoint, cmd].concat(),
         (true, false) => [entrypoint.to_vec(), expand(args)].concat(),
@@ -363,5 +366,27 @@ mod tests {
         assert_eq!(line(json!({"name": "c", "args": ["$(V)", "$$(V)"]})), "entry -e v $(V)");
         assert_eq!(line(json!({"name": "c", "command": ["run"]})), "run");
         assert_eq!(line(json!({"name": "c", "command": ["run"], "args": ["x"]})), "run x");
+    }
+
+    #[test]
+    fn empty_entrypoint_is_no_entrypoint() {
+        for (args, expected) in [(json!([]), "cmd"), (json!(["arg"]), "arg")] {
+            let container =
+                serde_json::from_value(json!({"name": "c", "args": args})).expect("a container");
+            let line = command_line(
+                &container,
+                &[String::new()],
+                &["cmd".to_owned()],
+                &Environment::default(),
+            );
+            assert_eq!(line, [expected]);
+        }
+    }
+
+    #[test]
+    fn malformed_image_variables_are_skipped() {
+        let resolved = resolve(json!({"name": "c"}), &["", "=x", "PATH", "A=1", "A="])
+            .expect("an environment");
+        assert_eq!(["", "PATH", "A"].map(|name| resolved.get(name)), [None, None, Some("")]);
     }
 }

@@ -67,7 +67,7 @@ impl PodEffects {
         match command {
             PodCommand::ReportStatus(status) => {
                 self.start.see(&status, &self.runtime.host);
-                self.reporter.report(*status);
+                self.reporter.report(self.runtime.with_users(*status));
             }
             PodCommand::DeleteObject => self.reporter.delete(),
             PodCommand::Record(occurrence) => {

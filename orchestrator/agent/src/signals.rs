@@ -17,10 +17,17 @@ pub(crate) fn number(name: &str) -> Option<i32> {
         if rest.is_empty() {
             return Some(from);
         }
-        let distance: i32 = rest.get(1..)?.parse().ok()?;
+        let distance = i32::from(rest.get(1..)?.parse::<u8>().ok()?);
         Some(from + sign * distance).filter(|number| (34..=64).contains(number))
     };
-    full.parse::<nix::sys::signal::Signal>()
+    let canonical = match full.as_str() {
+        "SIGIOT" => "SIGABRT",
+        "SIGCLD" => "SIGCHLD",
+        "SIGPOLL" => "SIGIO",
+        other => other,
+    };
+    canonical
+        .parse::<nix::sys::signal::Signal>()
         .ok()
         .map(|signal| signal as i32)
         .or_else(|| realtime("SIGRTMIN", 1, 34))
@@ -38,6 +45,9 @@ mod tests {
             ("term", 15),
             ("QUIT", 3),
             ("9", 9),
+            ("IOT", 6),
+            ("SIGCLD", 17),
+            ("SIGPOLL", 29),
             ("SIGRTMIN+3", 37),
             ("SIGRTMAX-1", 63),
         ];
@@ -45,6 +55,7 @@ mod tests {
             assert_eq!(number(name), Some(expected), "{name}");
         }
         assert_eq!(number("SIGNONSENSE"), None);
+        assert_eq!(number("SIGRTMIN+2147483647"), None);
         assert_eq!(number("99"), None);
     }
 }

@@ -298,6 +298,8 @@ impl Registration {
                 "conditions": self.conditions(facts),
                 "declaredFeatures": [crate::authority::FEATURE, tokens::FEATURE],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": 6443}},
+                "features": {"supplementalGroupsPolicy": true},
+                "runtimeHandlers": [{"name": "", "features": {"recursiveReadOnlyMounts": true, "userNamespaces": true}}],
                 "images": images,
                 "nodeInfo": {
                     "architecture": facts.architecture,

@@ -37,6 +37,7 @@ fn as_container(added: &EphemeralContainer) -> core::Container {
         working_dir: added.working_dir,
         env: added.env,
         env_from: added.env_from,
+        volume_devices: added.volume_devices,
         volume_mounts: added.volume_mounts,
         security_context: added.security_context,
         stdin: added.stdin,

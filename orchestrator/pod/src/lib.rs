@@ -73,7 +73,7 @@ pub use node::{Answer, Dispatch, NodeCommand, NodePods, Remains};
 pub use podium_types::qos::QosClass;
 pub use qos::qos_class;
 pub use record::{ContainerRecord, InstanceState, PodRecord, PodRecordV1, Sandbox, Termination};
-pub use status::{Phase, container_id, merge_status};
+pub use status::{Phase, container_id, is_recursively_read_only, merge_status};
 
 use conditions::Transitions;
 use container::{Container, State, monotonic_of};

@@ -107,6 +107,25 @@ pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
     }
 }
 
+/// Whether a mount is read-only including its submounts. The node's kernel always supports that, so `IfPossible` means `Enabled`.
+#[must_use]
+pub fn is_recursively_read_only(mount: &core::VolumeMount) -> bool {
+    mount.read_only == Some(true)
+        && matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"))
+}
+
+fn mount_status(mount: &core::VolumeMount) -> core::VolumeMountStatus {
+    let read_only = mount.read_only.filter(|read_only| *read_only);
+    let mode = if is_recursively_read_only(mount) { "Enabled" } else { "Disabled" };
+    core::VolumeMountStatus {
+        name: mount.name.clone(),
+        mount_path: mount.mount_path.clone(),
+        read_only,
+        recursive_read_only: read_only.map(|_| mode.to_owned()),
+        ..core::VolumeMountStatus::default()
+    }
+}
+
 fn says(condition: &PodCondition, reason: &str) -> bool {
     condition.type_ == "Ready" && condition.reason.as_deref() == Some(reason)
 }
@@ -257,6 +276,10 @@ impl PodLifecycle {
             last_state: Some(last_state),
             allocated_resources: granted.and_then(|granted| granted.requests.clone()),
             resources: if container.is_alive() { container.size.clone() } else { granted.cloned() },
+            volume_mounts: spec
+                .and_then(|spec| spec.volume_mounts.as_ref())
+                .filter(|mounts| !mounts.is_empty())
+                .map(|mounts| mounts.iter().map(mount_status).collect()),
             ..ContainerStatus::default()
         }
     }

@@ -26,7 +26,7 @@ pub struct PodConfig {
     /// Keep the node's mount namespace, so that [`Propagation::Bidirectional`] can reach it. Only for pods that ask for that:
     /// what such a shim mounts is left behind when it is killed.
     pub host_mounts: bool,
-    /// Namespaced sysctls, dotted names (`net.ipv4.ip_unprivileged_port_start`).
+    /// Namespaced sysctls, named with dots or slashes (`net.ipv4.ip_unprivileged_port_start`).
     pub sysctls: Vec<(String, String)>,
     /// Size of the `/dev/shm` that the pod's containers share. 0 means the usual 64 MiB.
     pub shm_bytes: u64,
@@ -101,6 +101,10 @@ pub struct ContainerConfig {
     pub pid_namespace_of: Option<String>,
     /// Block devices that it may use. Not in a pod with users of its own.
     pub devices: Vec<Device>,
+    /// Paths that the image declares with `VOLUME`. Each one outside `mounts` gets a writable copy of the image's content.
+    pub anonymous_volumes: Vec<String>,
+    /// Directory for those copies, created if needed. Never used by two attempts.
+    pub anonymous_volume_dir: String,
 }
 
 /// A block device of the node that a container may use.
@@ -128,6 +132,8 @@ pub struct RunAs {
     pub supplemental_groups: Vec<u32>,
     /// Refuse to create a container that would run as user 0 ([`crate::FailureKind::WouldRunAsRoot`]).
     pub non_root: bool,
+    /// Ignore the memberships in the image's `/etc/group` (`supplementalGroupsPolicy: Strict`).
+    pub strict_groups: bool,
 }
 
 /// A bind mount from the node into the container.
@@ -146,6 +152,12 @@ pub struct Mount {
     pub propagation: Propagation,
     /// If there are any, these unpacked layers of an image, top first, stand in for the source. Nobody can write to them.
     pub layers: Vec<String>,
+    /// The volume's name in the pod spec, for error messages. Empty for files that the node provides.
+    pub volume: String,
+    /// `read_only` also applies to the mounts below the source.
+    pub recursive_read_only: bool,
+    /// The shim may create the mount points of nested mounts in the source despite `read_only`.
+    pub allow_mount_points: bool,
 }
 
 /// Who sees mounts made later below a bind mount.
@@ -177,8 +189,8 @@ pub struct Security {
     pub unmasked_proc: bool,
 }
 
-/// Changes to the default set of capabilities. Names with or without `CAP_`, any case; `ALL` is understood. Drops come first,
-/// so that "drop ALL, add NET_BIND_SERVICE" leaves one.
+/// Changes to the default set of capabilities. Names with or without `CAP_`, any case; `ALL` is understood. As in containerd,
+/// `ALL` is applied before single names, and at each step a drop wins over an addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     /// Added.

@@ -13,7 +13,8 @@ use rustix::net::{
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// The protocol's version. Agent and shim come from one image, but a shim outlives the agent that an upgrade replaces.
+/// The protocol's version. Agent and shim always come from one image, since an upgrade reboots. [`crate::record`] files on disk
+/// carry the number too, and become unreadable if it changes.
 pub const VERSION: u16 = 1;
 
 /// A frame's length is at most this. A container's environment may carry a whole ConfigMap (1 MiB) several times over.

@@ -49,5 +49,5 @@ pub use config::{
 };
 pub use status::{
     ContainerState, ContainerStatus, Event, ExecExit, ExitRecord, Failure, FailureKind, PodStatus,
-    Reply, Request, WallTime,
+    Reply, Request, User, WallTime,
 };

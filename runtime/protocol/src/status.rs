@@ -108,6 +108,19 @@ pub struct ContainerStatus {
     pub created_at: WallTime,
     /// Bytes of output that could not be logged, for instance because the disk was full.
     pub log_bytes_lost: u64,
+    /// The user that its first process was started as.
+    pub user: User,
+}
+
+/// A process's user and groups, as IDs inside the container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The user ID.
+    pub uid: u32,
+    /// The primary group.
+    pub gid: u32,
+    /// The supplementary groups, including the primary one.
+    pub groups: Vec<u32>,
 }
 
 /// Where a container is in its life; it only moves forward.

@@ -80,14 +80,19 @@ pub(crate) fn decide(
     changes: &Capabilities,
     held: impl Fn(&str) -> bool,
 ) -> Result<BTreeSet<&'static str>, UnknownCapability> {
-    let mut set: BTreeSet<&'static str> = if privileged { ALL.into() } else { DEFAULT.into() };
-    for name in &changes.drop {
-        for known in matching(name)? {
-            set.remove(known);
+    let mut set = BTreeSet::from(DEFAULT);
+    for wildcard in [true, false] {
+        let is_due = |name: &&String| name.eq_ignore_ascii_case("ALL") == wildcard;
+        for name in changes.add.iter().filter(is_due) {
+            set.extend(matching(name)?);
+        }
+        for name in changes.drop.iter().filter(is_due) {
+            let dropped = matching(name)?;
+            set.retain(|known| !dropped.contains(known));
         }
     }
-    for name in &changes.add {
-        set.extend(matching(name)?);
+    if privileged {
+        set.extend(ALL);
     }
     set.retain(|name| held(name));
     Ok(set)
@@ -199,5 +204,12 @@ mod tests {
         let set = decide(true, &changes(&[], &[]), |name| name != "SYS_RESOURCE").unwrap();
         assert_eq!(set.len(), 40);
         assert!(ALL.iter().all(|name| number(name).is_some()));
+    }
+
+    #[test]
+    fn single_drop_wins_over_add_all_but_not_over_privileged() {
+        let set = decide(false, &changes(&["ALL"], &["CHOWN"]), |_| true).unwrap();
+        assert!(set.len() == 40 && !set.contains("CHOWN"));
+        assert_eq!(decide(true, &changes(&[], &["ALL"]), |_| true).unwrap().len(), 41);
     }
 }

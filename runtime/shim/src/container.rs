@@ -14,7 +14,7 @@ use std::os::fd::OwnedFd;
 use libcontainer::container::Container as RuntimeContainer;
 use podium_shim_protocol::{
     ContainerConfig, ContainerState, ContainerStatus, ExitRecord, Failure, FailureKind, Stdio,
-    WallTime,
+    User, WallTime,
 };
 
 use crate::attach::{Attachment, Input};
@@ -47,6 +47,7 @@ pub(crate) struct Container {
     pub(crate) id: String,
     name: String,
     attempt: u32,
+    user: User,
     pub(crate) stdio: Stdio,
     pub(crate) state: State,
     created_at: WallTime,
@@ -73,16 +74,17 @@ impl Container {
     pub(crate) fn new(
         number: u64,
         config: ContainerConfig,
-        created: (i32, Group, RuntimeContainer),
+        created: (i32, User, Group, RuntimeContainer),
         log: Log,
         now: WallTime,
     ) -> Self {
-        let (pid, group, runtime) = created;
+        let (pid, user, group, runtime) = created;
         Self {
             number,
             id: config.id,
             name: config.name,
             attempt: config.attempt,
+            user,
             stdio: config.stdio,
             state: State::Created { pid },
             created_at: now,
@@ -116,6 +118,7 @@ impl Container {
             state,
             created_at: self.created_at,
             log_bytes_lost: self.log.lost_bytes(),
+            user: self.user.clone(),
         }
     }
 

@@ -1,6 +1,8 @@
 //! Makes one container: root filesystem, identity, control group, specification, and the first process, which then waits to be started.
 //! Whatever fails, nothing of it stays.
 
+mod filesystem;
+
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -9,7 +11,7 @@ use std::path::{Path, PathBuf};
 use libcontainer::container::Container as RuntimeContainer;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
-use podium_shim_protocol::{ContainerConfig, Failure, FailureKind, POD_IDS, Propagation, paths};
+use podium_shim_protocol::{ContainerConfig, Failure, FailureKind, Propagation, User, paths};
 use rustix::fs::{FileType, fchown, fstat};
 use rustix::process::Uid;
 use serde_json::Value;
@@ -17,21 +19,19 @@ use serde_json::Value;
 use crate::cgroup::{CgroupError, Group};
 use crate::failure;
 use crate::founder::Namespace;
-use crate::identity::{Identity, IdentityError};
-use crate::inside::Inside;
+use crate::identity::Identity;
 use crate::log::Stream;
 use crate::pod::{self, Pod};
-use crate::rootfs::RootError;
 use crate::seccomp::Filter;
 use crate::spec::Parts;
-use crate::staging::StagingError;
 use crate::terminal::Console;
 use crate::workload::Workload;
-use crate::{capabilities, devices, identity, leaks, rootfs, spec, staging};
+use crate::{capabilities, devices, leaks, rootfs, runtime_log, spec, staging, terminal};
 
 /// What came into being.
 pub(crate) struct Created {
     pub(crate) pid: i32,
+    pub(crate) user: User,
     pub(crate) group: Group,
     pub(crate) runtime: RuntimeContainer,
     /// What the shim reads, each with the stream that it logs it as. All non-blocking.
@@ -106,6 +106,7 @@ pub(crate) fn create(
     leftovers: &mut Vec<Group>,
 ) -> Result<Created, Failure> {
     check(pod, config)?;
+    pod.configure_interfaces().map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
     let folder = Folder::of(pod, &config.id);
     let mut group = None;
     build(pod, config, processes, &folder, &mut group).inspect_err(|_| {
@@ -135,6 +136,14 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     }
     if config.args.is_empty() {
         return Err(failure::new(FailureKind::CannotExecute, "no command specified"));
+    }
+    if let Some(index) = config.args.iter().position(|arg| arg.contains('\0')) {
+        return invalid(format!("command and args: element {index} contains a NUL byte"));
+    }
+    for (name, value) in &config.env {
+        if name.contains('\0') || value.contains('\0') {
+            return invalid(format!("environment variable {name:?} contains a NUL byte"));
+        }
     }
     if config.log_path.split('/').any(|part| part.is_empty() || part == "..") {
         return invalid(format!("{:?} is not a log path", config.log_path));
@@ -174,14 +183,17 @@ fn build(
 ) -> Result<Created, Failure> {
     let system = |error: &io::Error| failure::of(FailureKind::System, error);
     let root = folder.root();
-    let (sources, identity) = prepare_files(pod, config, folder)?;
+    let (mounts, identity) = filesystem::prepare(pod, config, folder)?;
+    let config = &ContainerConfig { mounts, ..config.clone() };
     let security = &config.security;
     let capabilities = capabilities::decide(
         security.privileged,
         &security.capabilities,
         capabilities::held_by_shim(),
     )
-    .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
+    .map_err(|error| {
+        failure::with_context(FailureKind::InvalidConfig, "securityContext.capabilities", &error)
+    })?;
 
     let group =
         made_group.insert(pod.group.child(&config.id).map_err(|error| group_failure(&error))?);
@@ -191,7 +203,6 @@ fn build(
         pod: &pod.config,
         container: config,
         root: &root,
-        sources: &sources,
         shm: &pod.shm,
         cgroup: &group.oci_path(),
         identity: &identity,
@@ -204,7 +215,7 @@ fn build(
     let filter = filter.transpose().map_err(|error| system(&error))?;
     write_specification(folder, &value, filter.as_ref()).map_err(|error| system(&error))?;
     let group = group.clone();
-    let created = run(pod, config, filter, group, pod.host_id(identity.uid))?;
+    let created = run(pod, config, filter, group, identity)?;
     // The container has its own mounts by now, and nothing that is mounted later needs to arrive here as well.
     staging::clear(&folder.staged());
     Ok(created)
@@ -225,6 +236,7 @@ fn grant_devices(
     if config.security.privileged && pod.users.is_none() {
         let mut others = devices::machine_nodes();
         others.retain(|other| nodes.iter().all(|own| own.path != other.path));
+        others.retain(|other| !spec::is_mounted_over(config, &other.path));
         nodes.extend(others);
     } else {
         devices::restrict(group.path(), &nodes)
@@ -232,59 +244,6 @@ fn grant_devices(
     }
     nodes.retain(|node| node.path.starts_with("/dev"));
     Ok(nodes)
-}
-
-/// Mounts the root and stages the mounts. Returns where those are, and who the container runs as.
-fn prepare_files(
-    pod: &Pod,
-    config: &ContainerConfig,
-    folder: &Folder,
-) -> Result<(Vec<PathBuf>, Identity), Failure> {
-    let system = |error: io::Error| failure::of(FailureKind::System, &error);
-    let (root, staged, users) = (folder.root(), folder.staged(), pod.users.as_ref());
-    fs::create_dir_all(&root).map_err(system)?;
-    fs::create_dir_all(&staged).map_err(system)?;
-    if let owner @ Some(_) = pod.config.first_host_id {
-        // It shows as the container's `/`.
-        std::os::unix::fs::chown(&config.upper_dir, owner, owner).map_err(system)?;
-    }
-    let layers = staging::layers(&config.layers, &staged.join("root"), users)
-        .map_err(|error| staging_failure(&error))?;
-    rootfs::mount(&layers, Some(config), &root).map_err(|error| root_failure(&error))?;
-    let sources =
-        staging::stage(&config.mounts, &staged, users).map_err(|error| staging_failure(&error))?;
-    let inside = Inside::open(&root).map_err(system)?;
-    let identity =
-        identity::decide(&inside, &config.run_as).map_err(|error| identity_failure(&error))?;
-    let make = || make_working_dir(config, &inside, &sources);
-    if let Some(users) = users {
-        let mut ids = identity.groups.iter().chain([&identity.uid, &identity.gid]);
-        if let Some(id) = ids.find(|id| **id >= POD_IDS) {
-            let message = format!("a pod with users of its own has ids below {POD_IDS}, not {id}");
-            return Err(failure::new(FailureKind::InvalidConfig, message));
-        }
-        users.as_root(make).map_err(system)?;
-    } else {
-        make();
-    }
-    Ok((sources, identity))
-}
-
-/// Makes the working directory, in the image or in the volume that it lies in. Failing is met again, with a reason, when the
-/// process cannot go there.
-fn make_working_dir(config: &ContainerConfig, image: &Inside, sources: &[PathBuf]) {
-    let path = Path::new(&config.working_dir);
-    let mounts = config.mounts.iter().zip(sources);
-    let within = mounts.filter(|(mount, _)| path.starts_with(&mount.destination));
-    let Some((mount, source)) = within.max_by_key(|(mount, _)| mount.destination.len()) else {
-        let _ = image.make_folders(path);
-        return;
-    };
-    if let (Ok(rest), Ok(volume)) = (path.strip_prefix(&mount.destination), Inside::open(source))
-        && !mount.read_only
-    {
-        let _ = volume.make_folders(rest);
-    }
 }
 
 fn write_specification(folder: &Folder, spec: &Value, filter: Option<&Filter>) -> io::Result<()> {
@@ -297,12 +256,15 @@ fn run(
     config: &ContainerConfig,
     filter: Option<Filter>,
     group: Group,
-    uid: u32,
+    identity: Identity,
 ) -> Result<Created, Failure> {
+    let uid = pod.host_id(identity.uid);
     let runtime = |error: &dyn std::error::Error| failure::of_runtime(error);
     let system = |error: &io::Error| failure::of(FailureKind::System, error);
     let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::Linux)
-        .with_executor(Workload::new(filter, None).with_dev(spec::brings_dev(config)))
+        .with_executor(
+            Workload::new(filter, None).with_deferred_mounts(spec::deferred_mounts(config)),
+        )
         .with_root_path(state_root(pod))
         .map_err(|error| runtime(&error))?;
     let mut outputs = Vec::new();
@@ -321,23 +283,37 @@ fn run(
     }
     let folder = Folder::of(pod, &config.id);
     let first = builder.as_init(folder.path()).with_systemd(false).with_detach(true);
-    let built = leaks::closed_on_failure(|| first.build());
+    let (built, cause) = runtime_log::capture(|| leaks::closed_on_failure(|| first.build()))
+        .map_err(|error| system(&error))?;
     // libcontainer gives the shim itself the container's score on the way.
     pod::set_oom_score(pod.config.resources.oom_score_adj.unwrap_or(0));
-    let container = built.map_err(|error| runtime(&error))?;
+    let container = built.map_err(|error| match (runtime(&error), cause) {
+        (Failure { kind: FailureKind::System, .. }, Some(cause)) => {
+            failure::new(FailureKind::System, cause)
+        }
+        (failure, _) => failure,
+    })?;
     let Some(pid) = container.pid() else {
         return Err(failure::new(FailureKind::System, "the container has no first process"));
     };
     let mut terminal = None;
     if let Some(console) = console {
         let master = console.receive().map_err(|error| system(&error))?;
+        terminal::set_owner(&master, uid).map_err(|error| {
+            failure::with_context(
+                FailureKind::System,
+                "cannot change the owner of the terminal",
+                &error,
+            )
+        })?;
         outputs.push((Stream::Stdout, master.try_clone().map_err(|error| system(&error))?));
         if config.stdio.stdin {
             input = Some(master.try_clone().map_err(|error| system(&error))?);
         }
         terminal = Some(master);
     }
-    Ok(Created { pid: pid.as_raw(), group, runtime: container, outputs, input, terminal })
+    let user = User { uid: identity.uid, gid: identity.gid, groups: identity.groups };
+    Ok(Created { pid: pid.as_raw(), user, group, runtime: container, outputs, input, terminal })
 }
 
 /// The standard streams of a container without a terminal.
@@ -379,34 +355,6 @@ pub(crate) fn give(end: BorrowedFd<'_>, uid: u32) -> io::Result<()> {
         fchown(end, Some(Uid::from_raw(uid)), None)?;
     }
     Ok(())
-}
-
-fn root_failure(error: &RootError) -> Failure {
-    let kind = match error {
-        RootError::Io { .. } => FailureKind::System,
-        RootError::NoLayers => FailureKind::InvalidConfig,
-    };
-    failure::of(kind, error)
-}
-
-fn staging_failure(error: &StagingError) -> Failure {
-    let kind = match error {
-        StagingError::Io { .. } | StagingError::Layers(_) => FailureKind::System,
-        StagingError::NoSource(_)
-        | StagingError::NotShifted(..)
-        | StagingError::Outside { .. }
-        | StagingError::SubPath { .. } => FailureKind::InvalidConfig,
-    };
-    failure::of(kind, error)
-}
-
-fn identity_failure(error: &IdentityError) -> Failure {
-    let kind = match error {
-        IdentityError::NoUser(_) | IdentityError::NoGroup(_) => FailureKind::InvalidConfig,
-        IdentityError::Root => FailureKind::WouldRunAsRoot,
-        IdentityError::Io(_) => FailureKind::System,
-    };
-    failure::of(kind, error)
 }
 
 fn group_failure(error: &CgroupError) -> Failure {

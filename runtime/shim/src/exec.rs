@@ -92,6 +92,11 @@ impl Guest {
         let mut spec: Spec = serde_json::from_slice(&std::fs::read(folder.specification())?)?;
         let mut process = spec.process().clone().ok_or("the container has no process")?;
         process.set_args(Some(config.args.clone())).set_terminal(Some(config.terminal.is_some()));
+        let mut env = process.env().clone().unwrap_or_default();
+        if config.terminal.is_some() && !env.iter().any(|variable| variable.starts_with("TERM=")) {
+            env.push("TERM=xterm".to_owned());
+        }
+        process.set_env(Some(env));
         spec.set_process(Some(process.clone()));
         let filter = match Filter::read(&folder.filter()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -157,18 +162,16 @@ impl Guest {
         nix::unistd::setgroups(&groups.collect::<Vec<_>>())?;
         kernel.set_id(user.uid().into(), user.gid().into())?;
         // The path is the container's work, and links in `/proc` lead out of it.
-        crate::inside::Inside::open("/".as_ref())?.go_to(process.cwd())?;
+        crate::inside::Inside::open("/".as_ref())?
+            .go_to(process.cwd())
+            .map_err(|error| format!("cannot change to workingDir {:?}: {error}", process.cwd()))?;
         let capabilities = process.capabilities().as_ref().ok_or("no capabilities are named")?;
         libcontainer::capabilities::drop_privileges(capabilities, &*kernel)?;
         if process.no_new_privileges() == Some(true) {
             nix::sys::prctl::set_no_new_privs()?;
         }
         nix::sys::prctl::set_dumpable(false)?;
-        self.workload.validate(&self.spec)?;
-        let term = (process.terminal() == Some(true)).then_some(("TERM", "xterm"));
-        let own = process.env().iter().flatten().filter_map(|variable| variable.split_once('='));
-        let all = term.into_iter().chain(own).map(|(name, value)| (name.into(), value.into()));
-        Ok(self.workload.setup_envs(all.collect())?)
+        Ok(self.workload.validate(&self.spec)?)
     }
 
     /// The helper says the number of the process, which becomes the program.

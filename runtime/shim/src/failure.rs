@@ -26,6 +26,10 @@ pub(crate) fn of(kind: FailureKind, error: &dyn Error) -> Failure {
     Failure { kind, message: chain(error) }
 }
 
+pub(crate) fn with_context(kind: FailureKind, context: &str, error: &dyn Error) -> Failure {
+    new(kind, format!("{context}: {}", chain(error)))
+}
+
 pub(crate) fn new(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure { kind, message: message.into() }
 }

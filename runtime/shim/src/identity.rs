@@ -30,8 +30,11 @@ pub(crate) enum IdentityError {
     /// `runAsNonRoot` and user 0.
     #[error("container has runAsNonRoot and would run as root")]
     Root,
+    /// setresuid(2) takes this ID to mean "unchanged", which would leave the process root.
+    #[error("user or group ID {} is reserved", u32::MAX)]
+    Reserved,
     /// The image's files cannot be read.
-    #[error("cannot read the image's users")]
+    #[error("cannot read the image's /etc/passwd or /etc/group")]
     Io(#[from] io::Error),
 }
 
@@ -85,37 +88,50 @@ pub(crate) fn decide(root: &Inside, run_as: &RunAs) -> Result<Identity, Identity
         }
         (None, None) => known.map_or(0, |known| known.gid),
     };
+    if uid == u32::MAX || gid == u32::MAX {
+        return Err(IdentityError::Reserved);
+    }
     if run_as.non_root && uid == 0 {
         return Err(IdentityError::Root);
     }
 
     let mut groups = run_as.supplemental_groups.clone();
     groups.push(gid);
-    if let Some(known) = known {
-        let member = |line: &&GroupLine<'_>| line.members.split(',').any(|name| name == known.name);
+    if let Some(known) = known.filter(|_| !run_as.strict_groups) {
+        let member =
+            |line: &&GroupLine<'_>| line.members.split(',').any(|name| name.trim() == known.name);
         groups.extend(lines.iter().filter(member).map(|line| line.gid));
     }
     groups.sort_unstable();
     groups.dedup();
-    let home = known.map(|known| known.home).filter(|home| home.starts_with('/')).unwrap_or("/");
-    Ok(Identity { uid, gid, groups, home: home.to_owned() })
+    Ok(Identity { uid, gid, groups, home: home(&passwd, uid).unwrap_or_else(|| "/".to_owned()) })
 }
 
-/// passwd(5): `name:password:uid:gid:comment:home:shell`. A line that is not like that is skipped.
+/// The home directory that the text of a passwd file gives a user.
+pub(crate) fn home(passwd: &str, uid: u32) -> Option<String> {
+    let home = passwd.lines().filter_map(passwd_line).find(|line| line.uid == uid)?.home;
+    (!home.is_empty() && !home.contains('\0')).then(|| home.to_owned())
+}
+
+/// passwd(5): `name:password:uid:gid:comment:home:shell`. As in containerd, fields may be missing and an unreadable gid is 0.
+/// A line without a readable uid is skipped; containerd would run that user as root.
 fn passwd_line(line: &str) -> Option<Passwd<'_>> {
-    let mut fields = line.split(':');
-    let name = fields.next().filter(|name| !name.is_empty())?;
-    let uid = fields.nth(1)?.parse().ok()?;
-    let gid = fields.next()?.parse().ok()?;
+    let (name, uid, mut fields) = entry(line)?;
+    let gid = fields.next().and_then(|gid| gid.parse().ok()).unwrap_or(0);
     Some(Passwd { name, uid, gid, home: fields.nth(1).unwrap_or_default() })
 }
 
 /// group(5): `name:password:gid:members`.
 fn group_line(line: &str) -> Option<GroupLine<'_>> {
-    let mut fields = line.split(':');
-    let name = fields.next().filter(|name| !name.is_empty())?;
-    let gid = fields.nth(1)?.parse().ok()?;
+    let (name, gid, mut fields) = entry(line)?;
     Some(GroupLine { name, gid, members: fields.next().unwrap_or_default() })
+}
+
+/// The name, the ID and the remaining fields of a line in either file.
+fn entry(line: &str) -> Option<(&str, u32, impl Iterator<Item = &str>)> {
+    let mut fields = line.split(':').map(str::trim);
+    let name = fields.next().filter(|name| !name.is_empty() && !name.starts_with('#'))?;
+    Some((name, fields.nth(1)?.parse().ok()?, fields))
 }
 
 #[cfg(test)]
@@ -185,5 +201,42 @@ mod tests {
         let run_as = RunAs { non_root: true, ..image_user("root") };
         assert!(matches!(of(&run_as), Err(IdentityError::Root)));
         assert!(of(&RunAs { non_root: true, ..image_user("redis") }).is_ok());
+    }
+
+    #[test]
+    fn strict_policy_ignores_the_images_memberships() {
+        let run_as =
+            RunAs { strict_groups: true, supplemental_groups: vec![9], ..image_user("redis") };
+        assert_eq!(of(&run_as).unwrap().groups, [9, 1000]);
+    }
+
+    #[test]
+    fn passwd_and_group_are_parsed_leniently() {
+        let root = root();
+        let passwd =
+            b"#old:x:7:1::/old:\n+::::::\n  app:x:7:8:Ren\xe9:/app\r\nshort:x:9\nodd:x:10::::a:b";
+        fs::write(root.path().join("etc/passwd"), passwd).unwrap();
+        fs::write(
+            root.path().join("etc/group"),
+            b"#off:x:1:app\n\xff\n\ton:x:2:a, app \r\nbare:x:3",
+        )
+        .unwrap();
+        let of = |user| decide(&Inside::open(root.path()).unwrap(), &image_user(user)).unwrap();
+        for user in ["app", "7", "app:"] {
+            assert_eq!(
+                of(user),
+                Identity { uid: 7, gid: 8, groups: vec![2, 8], home: "/app".to_owned() }
+            );
+        }
+        for (user, ids) in [("short", (9, 0)), ("odd", (10, 0)), (":bare", (0, 3))] {
+            assert_eq!((of(user).uid, of(user).gid), ids, "{user}");
+        }
+    }
+
+    #[test]
+    fn id_minus_one_is_rejected() {
+        for user in ["4294967295", "1:4294967295"] {
+            assert!(matches!(of(&image_user(user)), Err(IdentityError::Reserved)), "{user}");
+        }
     }
 }

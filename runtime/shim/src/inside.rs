@@ -2,21 +2,31 @@
 //! restart, the container's: a symbolic link in it must never lead out. Every look-up resolves below the root's descriptor
 //! (`openat2` with `RESOLVE_IN_ROOT`), follows no magic link, and reads regular files of limited size only.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, open, openat2};
+use rustix::fs::{
+    FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, open, openat, openat2, readlinkat,
+};
 use rustix::io::Errno;
 
-/// `/etc/passwd` and `/etc/group` of real images are a few kilobytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+/// `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when exported from a directory service.
+const FILE_BYTES_MAX: u64 = 10 << 20;
 
 /// A folder that look-ups cannot leave.
 #[derive(Debug)]
 pub(crate) struct Inside {
     root: OwnedFd,
+}
+
+impl From<OwnedFd> for Inside {
+    fn from(root: OwnedFd) -> Self {
+        Self { root }
+    }
 }
 
 impl Inside {
@@ -26,30 +36,55 @@ impl Inside {
         Ok(Self { root })
     }
 
+    /// The empty path is the root itself, which may be a file.
     fn find(&self, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+        if path.as_os_str().is_empty() {
+            return rustix::io::fcntl_dupfd_cloexec(&self.root, 0);
+        }
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         openat2(&self.root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
     }
 
-    /// A file's text. `None` if there is no such regular file; a file that is too large or no text counts as absent too, for a damaged
-    /// `/etc/passwd` names nobody.
-    pub(crate) fn read(&self, path: &str) -> io::Result<Option<String>> {
-        // Without O_NONBLOCK a FIFO in the image would stop the shim here.
-        let file =
-            match self.find(Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY) {
-                Ok(file) => file,
-                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NXIO) => return Ok(None),
-                Err(error) => return Err(error.into()),
-            };
-        if FileType::from_raw_mode(fstat(&file)?.st_mode) != FileType::RegularFile {
+    /// A file's text, with invalid UTF-8 replaced. `None` if there is no such regular file, or if it is too large.
+    pub(crate) fn read(&self, path: impl AsRef<Path>) -> io::Result<Option<String>> {
+        let file = match self.find(path.as_ref(), OFlags::PATH) {
+            Ok(file) => file,
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        // Checked before opening: a FIFO would block, and opening a device has side effects.
+        let stat = fstat(&file)?;
+        if !FileType::from_raw_mode(stat.st_mode).is_file()
+            || stat.st_size.unsigned_abs() > FILE_BYTES_MAX
+        {
             return Ok(None);
         }
-        let mut text = String::new();
-        match File::from(file).take(FILE_BYTES_MAX + 1).read_to_string(&mut text) {
-            Ok(length) if length as u64 <= FILE_BYTES_MAX => Ok(Some(text)),
-            Ok(_) => Ok(None),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
-            Err(error) => Err(error),
+        let mut bytes = Vec::new();
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let opened = open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty())?;
+        File::from(opened).take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    /// The target of a symlink. `None` for anything else.
+    pub(crate) fn read_link(&self, path: &Path) -> Option<PathBuf> {
+        let link = self.find(path, OFlags::PATH | OFlags::NOFOLLOW).ok()?;
+        Some(OsString::from_vec(readlinkat(link, "", Vec::new()).ok()?.into_bytes()).into())
+    }
+
+    pub(crate) fn is_directory(&self, path: &Path) -> io::Result<bool> {
+        Ok(FileType::from_raw_mode(fstat(self.find(path, OFlags::PATH)?)?.st_mode).is_dir())
+    }
+
+    /// Creates an empty file and its parent directories, unless it exists.
+    pub(crate) fn create_file(&self, path: &Path) -> io::Result<()> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+        self.make_folders(parent)?;
+        let parent = self.find(parent, OFlags::PATH | OFlags::DIRECTORY)?;
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        match openat(parent, name, flags, Mode::from_raw_mode(0o644)) {
+            Ok(_) | Err(Errno::EXIST) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -72,7 +107,13 @@ impl Inside {
             so_far.push(name);
             match self.find(&so_far, OFlags::PATH | OFlags::DIRECTORY) {
                 Ok(_) => {}
-                Err(Errno::NOENT) => mkdirat(parent.as_fd(), name, Mode::from_raw_mode(0o755))?,
+                Err(Errno::NOENT) => {
+                    match mkdirat(parent.as_fd(), name, Mode::from_raw_mode(0o755)) {
+                        // Another pod with the same volume may have been faster.
+                        Ok(()) | Err(Errno::EXIST) => {}
+                        Err(error) => return Err(error.into()),
+                    }
+                }
                 Err(error) => return Err(error.into()),
             }
         }

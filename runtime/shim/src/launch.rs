@@ -76,6 +76,7 @@ pub fn serve(dir: &Path) -> Result<(), ShimError> {
     rustix::process::setsid().map_err(|error| failed("leave the agent's session")(error.into()))?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
         .map_err(|error| failed("adopt the containers' orphans")(error.into()))?;
+    crate::process::set_container_defaults();
     let pod = pod::set_up(dir)?;
     let socket = paths::socket(dir);
     let _ = fs::remove_file(&socket);

@@ -13,7 +13,10 @@
 //! - The program itself must lie on a read-only filesystem, as it does in the image: a container's first process is, for a moment, this
 //!   program, and could otherwise be used to write to it.
 //! - One thread. libcontainer runs Rust code between clone and exec, which is sound only then.
+//! - A panic aborts, also in a forked child ([`abort_on_panic`]).
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod anonymous_volumes;
 mod attach;
 mod capabilities;
 mod cgroup;
@@ -30,13 +33,17 @@ mod launch;
 mod leaks;
 mod log;
 mod loopback;
+mod mount_points;
 mod pod;
 mod poll;
+mod process;
 mod rootfs;
+mod runtime_log;
 mod seccomp;
 mod server;
 mod spec;
 mod staging;
+mod sysctl;
 mod terminal;
 mod time;
 mod users;
@@ -44,3 +51,4 @@ mod workload;
 
 pub use launch::{ShimError, launch, serve};
 pub use pod::SetUpError;
+pub use process::abort_on_panic;

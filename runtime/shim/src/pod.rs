@@ -1,5 +1,6 @@
 //! What the shim makes for the pod as a whole before it serves: namespaces, loopback, host name, sysctls, shared memory, control group.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -15,14 +16,17 @@ use crate::cgroup::{CgroupError, Group};
 use crate::founder::{Founder, Namespace};
 use crate::loopback;
 use crate::seccomp::Filter;
+use crate::sysctl::{self, Stage};
 use crate::users::Users;
 
 /// The usual size of a pod's `/dev/shm`, Docker's since ever.
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// Lets containers bind low ports and send pings without capabilities, as containerd does for pods with a network of their own.
-const NETWORK_SYSCTLS: [(&str, &str); 2] =
-    [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
+const NETWORK_SYSCTLS: [(&str, &str); 2] = [
+    ("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"),
+    ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
+];
 
 /// Why the pod could not be set up.
 #[derive(Debug, Error)]
@@ -46,7 +50,7 @@ pub enum SetUpError {
     #[error("cannot prepare the pod's control group: {0}")]
     Cgroup(String),
     /// A sysctl that is not the pod's alone.
-    #[error("sysctl {0:?} is not allowed: it is not the pod's own")]
+    #[error("sysctl {0:?} is not allowed: it would affect the node, not only the pod")]
     Sysctl(String),
     /// Namespaces that do not go together.
     #[error("a pod with {0} of its own cannot have the node's {1}")]
@@ -70,9 +74,19 @@ pub(crate) struct Pod {
     pub(crate) users: Option<Users>,
     /// Process 1 of containers that share their processes.
     pub(crate) founder: Option<Founder>,
+    interfaces_configured: Cell<bool>,
 }
 
 impl Pod {
+    /// Sets the sysctls of network interfaces, once: an init container may change them afterwards.
+    pub(crate) fn configure_interfaces(&self) -> Result<(), SetUpError> {
+        if !self.interfaces_configured.get() {
+            sysctl::apply(&self.config, Stage::Interfaces)?;
+            self.interfaces_configured.set(true);
+        }
+        Ok(())
+    }
+
     /// Who one of the pod's users is on the node.
     pub(crate) fn host_id(&self, id: u32) -> u32 {
         self.config.first_host_id.unwrap_or(0).saturating_add(id)
@@ -101,9 +115,9 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
     let users = users.transpose().map_err(failed("make the pod's user namespace"))?;
     if !config.host_network {
         loopback::bring_up().map_err(failed("bring the loopback link up"))?;
-        for (name, value) in NETWORK_SYSCTLS {
+        for (path, value) in NETWORK_SYSCTLS {
             // Absent where the kernel has no IPv4.
-            let _ = fs::write(sysctl_path(name), value);
+            let _ = fs::write(path, value);
         }
         if !config.hostname.is_empty() {
             nix::unistd::sethostname(&config.hostname)
@@ -112,11 +126,19 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
     }
     match &mut founder {
         Some(founder) => founder.finish().map_err(failed("prepare the pod's namespaces"))?,
-        None => set_sysctls(&config)?,
+        None => sysctl::apply(&config, Stage::Namespaces)?,
     }
     let founder = founder.filter(|_| config.shared_pid);
     let shm = share_memory(dir, &config)?;
-    Ok(Pod { dir: dir.to_owned(), config, group, shm, users, founder })
+    Ok(Pod {
+        dir: dir.to_owned(),
+        config,
+        group,
+        shm,
+        users,
+        founder,
+        interfaces_configured: Cell::new(false),
+    })
 }
 
 fn check(config: &PodConfig) -> Result<(), SetUpError> {
@@ -142,7 +164,10 @@ fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<Founder>> {
         return Ok(None);
     }
     let filter = Filter::of(&BTreeSet::new(), &dir.join(&config.filter_dir))?;
-    Founder::start(flags, &filter, || set_sysctls(config).map_err(io::Error::other)).map(Some)
+    Founder::start(flags, &filter, || {
+        sysctl::apply(config, Stage::Namespaces).map_err(io::Error::other)
+    })
+    .map(Some)
 }
 
 /// Enters what was made with a user namespace, but not that itself.
@@ -191,33 +216,6 @@ fn enter_namespaces(config: &PodConfig) -> Result<(), SetUpError> {
     Ok(())
 }
 
-fn set_sysctls(config: &PodConfig) -> Result<(), SetUpError> {
-    for (name, value) in &config.sysctls {
-        if !is_own_sysctl(config, name) {
-            return Err(SetUpError::Sysctl(name.clone()));
-        }
-        fs::write(sysctl_path(name), value).map_err(failed(format!("set sysctl {name}")))?;
-    }
-    Ok(())
-}
-
-fn sysctl_path(name: &str) -> PathBuf {
-    Path::new("/proc/sys").join(name.replace('.', "/"))
-}
-
-/// Whether a sysctl belongs to a namespace that the pod has for itself.
-fn is_own_sysctl(config: &PodConfig, name: &str) -> bool {
-    let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if !plain || name.split('.').any(str::is_empty) {
-        return false;
-    }
-    let ipc = name.starts_with("kernel.shm")
-        || name.starts_with("kernel.msg")
-        || name == "kernel.sem"
-        || name.starts_with("fs.mqueue.");
-    (name.starts_with("net.") && !config.host_network) || (ipc && !config.host_ipc)
-}
-
 fn share_memory(dir: &Path, config: &PodConfig) -> Result<PathBuf, SetUpError> {
     if config.host_ipc {
         return Ok(PathBuf::from("/dev/shm"));
@@ -232,27 +230,4 @@ fn share_memory(dir: &Path, config: &PodConfig) -> Result<PathBuf, SetUpError> {
     mount("shm", &shm, "tmpfs", flags, options.as_c_str())
         .map_err(|error| failed("mount the pod's shared memory")(error.into()))?;
     Ok(shm)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sysctls_of_the_machine_are_refused() {
-        let own = PodConfig::default();
-        let host = PodConfig { host_network: true, host_ipc: true, ..PodConfig::default() };
-        for (name, allowed, allowed_with_host) in [
-            ("net.core.somaxconn", true, false),
-            ("kernel.shmmax", true, false),
-            ("fs.mqueue.msg_max", true, false),
-            ("kernel.core_pattern", false, false),
-            ("vm.swappiness", false, false),
-            ("net..ipv4", false, false),
-            ("net.ipv4/../../kernel.core_pattern", false, false),
-        ] {
-            assert_eq!(is_own_sysctl(&own, name), allowed, "{name}");
-            assert_eq!(is_own_sysctl(&host, name), allowed_with_host, "{name}");
-        }
-    }
 }

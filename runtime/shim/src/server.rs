@@ -7,7 +7,7 @@ mod requests;
 mod streams;
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::net::UnixListener;
 use std::time::Duration;
 
@@ -248,7 +248,11 @@ impl Server {
             let Some(container) = self.containers.get_mut(index) else { return };
             let path = paths::exit_record(&self.pod.dir, &container.id);
             if let Err(error) = record::write(&path, &exit) {
-                eprintln!("podium-shim: will try again: {}", failure::chain(&error));
+                let _ = writeln!(
+                    io::stderr(),
+                    "podium-shim: will try again: {}",
+                    failure::chain(&error)
+                );
                 continue;
             }
             container.state = State::Exited(exit);

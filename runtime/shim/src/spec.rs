@@ -37,9 +37,15 @@ const MASKED_HARDWARE: [&str; 2] =
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Where a volume waits that is to be the container's `/dev`, as the node's is for drivers of disks. libcontainer makes its nodes and
-/// links in whatever `/dev` is, and fails at those that are there; so [`crate::workload`] puts the volume in place afterwards.
-pub(crate) const WAITING_DEV: &str = "/dev/.volume";
+/// Where deferred mounts wait. libcontainer populates `/dev` after mounting, and fails at an entry that exists. So a volume at
+/// `/dev`, or at one of [`DEV_ENTRIES`], is mounted here, and [`crate::workload`] puts it in place afterwards.
+const WAITING_DEV: &str = "/dev/.volume";
+
+/// The devices and symlinks that libcontainer creates in `/dev`.
+const DEV_ENTRIES: [&str; 12] = [
+    "null", "zero", "full", "tty", "random", "urandom", "ptmx", "kcore", "fd", "stdin", "stdout",
+    "stderr",
+];
 
 /// Where programs are looked for if the image does not say.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -47,11 +53,10 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// What the specification is made of, besides the configuration.
 pub(crate) struct Parts<'a> {
     pub(crate) pod: &'a PodConfig,
+    /// Its mounts are in mount order, with staged sources and resolved destinations.
     pub(crate) container: &'a ContainerConfig,
     /// Where the root filesystem is mounted.
     pub(crate) root: &'a Path,
-    /// Where each mount of the container is to be taken from, in its order.
-    pub(crate) sources: &'a [PathBuf],
     /// The pod's `/dev/shm`.
     pub(crate) shm: &'a Path,
     /// The container's control group, absolute below the cgroup2 mount.
@@ -98,15 +103,35 @@ pub(crate) fn is_filtered(container: &ContainerConfig) -> bool {
     wanted && !container.security.privileged
 }
 
+/// The mounts that wait in [`WAITING_DEV`]: where each one is, and where it belongs.
+pub(crate) fn deferred_mounts(container: &ContainerConfig) -> Vec<(PathBuf, PathBuf)> {
+    if brings_dev(container) {
+        return vec![(WAITING_DEV.into(), "/dev".into())];
+    }
+    let destinations = container.mounts.iter().map(|mount| &mount.destination);
+    let pairs = destinations.map(|path| (mount_point(container, path), PathBuf::from(path)));
+    pairs.filter(|(point, destination)| point != destination).collect()
+}
+
+/// Whether a volume covers `path` by the time libcontainer creates device nodes.
+pub(crate) fn is_mounted_over(container: &ContainerConfig, path: &Path) -> bool {
+    container
+        .mounts
+        .iter()
+        .any(|mount| path.starts_with(mount_point(container, &mount.destination)))
+}
+
 /// Whether one of the container's mounts is its `/dev`.
-pub(crate) fn brings_dev(container: &ContainerConfig) -> bool {
+fn brings_dev(container: &ContainerConfig) -> bool {
     container.mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"))
 }
 
 /// Where libcontainer is to mount what the container finds at `destination`.
 fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     match Path::new(destination).strip_prefix("/dev") {
-        Ok(rest) if brings_dev(container) => Path::new(WAITING_DEV).iter().chain(rest).collect(),
+        Ok(rest) if brings_dev(container) || DEV_ENTRIES.map(Path::new).contains(&rest) => {
+            Path::new(WAITING_DEV).iter().chain(rest).collect()
+        }
         Ok(_) | Err(_) => PathBuf::from(destination),
     }
 }
@@ -132,8 +157,8 @@ fn process(parts: &Parts<'_>) -> Value {
     let identity = parts.identity;
     let names: Vec<String> = parts.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
     let mut held = names.clone();
-    if is_filtered(container) || brings_dev(container) {
-        // Lent for loading the filter, and for mounting `/dev`.
+    if is_filtered(container) || !deferred_mounts(container).is_empty() {
+        // Lent for loading the filter, and for the deferred mounts.
         held.push("CAP_SYS_ADMIN".to_owned());
     }
     let cwd = if container.working_dir.is_empty() { "/" } else { container.working_dir.as_str() };
@@ -157,7 +182,9 @@ fn process(parts: &Parts<'_>) -> Value {
 
 fn environment(parts: &Parts<'_>) -> Vec<String> {
     let container = parts.container;
-    let has = |name: &str| container.env.iter().any(|(known, _)| known == name);
+    // As in runc, an empty HOME counts as unset.
+    let given = || container.env.iter().filter(|(name, value)| name != "HOME" || !value.is_empty());
+    let has = |name: &str| given().any(|(known, _)| known == name);
     let mut env = Vec::with_capacity(container.env.len() + 4);
     if !has("PATH") {
         env.push(format!("PATH={DEFAULT_PATH}"));
@@ -168,23 +195,21 @@ fn environment(parts: &Parts<'_>) -> Vec<String> {
     if container.stdio.terminal && !has("TERM") {
         env.push("TERM=xterm".to_owned());
     }
-    env.extend(container.env.iter().map(|(name, value)| format!("{name}={value}")));
+    env.extend(given().map(|(name, value)| format!("{name}={value}")));
     if !has("HOME") {
         env.push(format!("HOME={}", parts.identity.home));
     }
     env
 }
 
-/// The kernel's filesystems, then the container's own mounts, outer before inner.
+/// The kernel's filesystems, then the container's own mounts.
 fn mounts(parts: &Parts<'_>) -> Vec<Value> {
     let container = parts.container;
     let points = container.mounts.iter().map(|own| json!(mount_point(container, &own.destination)));
     let points: Vec<Value> = points.collect();
     let mut mounts = kernel_mounts(parts);
     mounts.retain(|mount| !points.contains(&mount["destination"]));
-    let mut own: Vec<_> = container.mounts.iter().zip(parts.sources).collect();
-    own.sort_by_key(|(mount, _)| Path::new(&mount.destination).components().count());
-    for (mount, source) in own {
+    for mount in &container.mounts {
         let access = if mount.read_only { "ro" } else { "rw" };
         let propagation = match mount.propagation {
             Propagation::Private => "rprivate",
@@ -192,7 +217,7 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
             Propagation::Bidirectional => "rshared",
         };
         mounts.push(json!({
-            "destination": mount_point(container, &mount.destination), "type": "bind", "source": source,
+            "destination": mount_point(container, &mount.destination), "type": "bind", "source": mount.source,
             "options": ["rbind", access, propagation],
         }));
     }
@@ -239,13 +264,10 @@ mod tests {
 
     fn spec(pod: &PodConfig, container: &ContainerConfig) -> Value {
         let identity = Identity { uid: 7, gid: 8, groups: vec![8, 9], home: "/home/me".to_owned() };
-        let sources: Vec<PathBuf> =
-            container.mounts.iter().map(|mount| PathBuf::from(&mount.source)).collect();
         let value = build(&Parts {
             pod,
             container,
             root: Path::new("/r"),
-            sources: &sources,
             shm: Path::new("/shm"),
             cgroup: Path::new("/podium/pods/u/c"),
             identity: &identity,
@@ -314,7 +336,7 @@ mod tests {
     fn a_volume_that_is_to_be_dev_waits_in_the_usual_one_with_what_lies_in_it() {
         let mount =
             |destination: &str| Mount { destination: destination.to_owned(), ..Mount::default() };
-        let mounts = vec![mount("/dev/termination-log"), mount("/dev/"), mount("/devices")];
+        let mounts = vec![mount("/dev/"), mount("/devices"), mount("/dev/termination-log")];
         let spec = spec(&PodConfig::default(), &ContainerConfig { mounts, ..container() });
         let all = spec["mounts"].as_array().unwrap().iter();
         let order: Vec<&str> = all.map(|mount| mount["destination"].as_str().unwrap()).collect();
@@ -323,13 +345,13 @@ mod tests {
     }
 
     #[test]
-    fn own_mounts_replace_the_kernel_s_and_outer_ones_come_first() {
+    fn volume_replaces_the_default_mount_at_its_destination() {
         let mount = |destination: &str| Mount {
             source: "/s".to_owned(),
             destination: destination.to_owned(),
             ..Mount::default()
         };
-        let mounts = vec![mount("/data/inner"), mount("/dev/shm"), mount("/data")];
+        let mounts = vec![mount("/dev/shm")];
         let spec = spec(&PodConfig::default(), &ContainerConfig { mounts, ..container() });
         let order: Vec<&str> = spec["mounts"]
             .as_array()
@@ -338,7 +360,5 @@ mod tests {
             .map(|mount| mount["destination"].as_str().unwrap())
             .collect();
         assert_eq!(order.iter().filter(|destination| **destination == "/dev/shm").count(), 1);
-        let at = |name: &str| order.iter().position(|destination| *destination == name).unwrap();
-        assert!(at("/data") < at("/data/inner"));
     }
 }

@@ -7,20 +7,24 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
+use libcontainer::syscall::linux::{AT_EMPTY_PATH, AT_RECURSIVE, MountAttr};
+use libcontainer::syscall::syscall::create_syscall;
 use podium_shim_protocol::{Mount, Propagation};
 use rustix::fs::{
     CWD, FileType, Mode, OFlags, ResolveFlags, fchmod, fstat, mkdirat, open, openat2,
 };
 use rustix::io::Errno;
 use rustix::mount::{
-    MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount_change, move_mount,
-    open_tree, unmount,
+    MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
+    mount_change, move_mount, open_tree, unmount,
 };
 use thiserror::Error;
 
+use crate::founder::Namespace;
+use crate::inside::Inside;
 use crate::rootfs::{self, RootError};
 use crate::users::Users;
 
@@ -32,21 +36,14 @@ const LOOKUPS_MAX: usize = 64;
 #[derive(Debug, Error)]
 pub(crate) enum StagingError {
     /// It is not there.
-    #[error("{0:?}, to be mounted into the container, does not exist")]
-    NoSource(String),
+    #[error("the source {0:?} does not exist")]
+    NoSource(String, #[source] io::Error),
     /// A link, or dots, lead to somewhere else.
-    #[error(
-        "failed to prepare subPath for volumeMount {destination:?}: {sub_path:?} leads out of the volume"
-    )]
-    Outside { destination: String, sub_path: String },
+    #[error("failed to prepare subPath: it leads out of the volume")]
+    Outside,
     /// There is no such thing in the volume, and it cannot be made.
-    #[error("failed to prepare subPath for volumeMount {destination:?}: cannot use {sub_path:?}")]
-    SubPath {
-        destination: String,
-        sub_path: String,
-        #[source]
-        source: io::Error,
-    },
+    #[error("failed to prepare subPath")]
+    SubPath(#[source] io::Error),
     /// Its file system has no ID-mapped mounts.
     #[error("cannot show {0:?} to a pod with users of its own")]
     NotShifted(String, #[source] io::Error),
@@ -67,24 +64,36 @@ fn failed<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl FnOnce(
     move |error| StagingError::Io { action, path: path.to_owned(), source: error.into() }
 }
 
-/// Binds the source of each mount to a place of its own in `staged`, and returns the places in the order of the mounts.
+/// Binds the source of a mount to `point`, and returns the handle through which nested mount points are created.
 pub(crate) fn stage(
-    mounts: &[Mount],
-    staged: &Path,
+    mount: &Mount,
+    point: &Path,
     users: Option<&Users>,
-) -> Result<Vec<PathBuf>, StagingError> {
-    let mut points = Vec::with_capacity(mounts.len());
-    for (number, mount) in mounts.iter().enumerate() {
-        let point = staged.join(number.to_string());
-        if mount.layers.is_empty() {
-            bind(mount, &point, users)?;
-        } else {
-            let source = stack(&mount.layers, &point, users)?.to_string_lossy().into_owned();
-            bind(&Mount { source, ..mount.clone() }, &point, None)?;
-        }
-        points.push(point);
+) -> Result<Inside, StagingError> {
+    if mount.layers.is_empty() {
+        return bind(mount, point, users);
     }
-    Ok(points)
+    let source = stack(&mount.layers, point, users)?.to_string_lossy().into_owned();
+    bind(&Mount { source, ..mount.clone() }, point, None)
+}
+
+/// mount_setattr(2) on a detached tree. `users` is the namespace of an ID-mapped mount.
+pub(crate) fn set_attributes(
+    tree: &OwnedFd,
+    flags: MountAttrFlags,
+    recursive: bool,
+    users: Option<&Namespace>,
+) -> io::Result<()> {
+    let change = MountAttr {
+        attr_set: flags.bits().into(),
+        attr_clr: 0,
+        propagation: 0,
+        userns_fd: users.map_or(0, |users| users.0.as_raw_fd().unsigned_abs().into()),
+    };
+    let scope = if recursive { AT_EMPTY_PATH | AT_RECURSIVE } else { AT_EMPTY_PATH };
+    create_syscall()
+        .mount_setattr(tree.as_fd(), Path::new(""), scope, &change, size_of::<MountAttr>())
+        .map_err(io::Error::other)
 }
 
 /// Where layers have the owners that the pod is to see: where they are, or beside `point`. An overlay itself cannot be ID-mapped.
@@ -99,7 +108,7 @@ pub(crate) fn layers(
     let shift = |(number, layer): (usize, &String)| {
         let point = point.with_extension(number.to_string());
         let mount = Mount { source: layer.clone(), read_only: true, ..Mount::default() };
-        bind(&mount, &point, users).map(|()| point)
+        bind(&mount, &point, users).map(|_| point)
     };
     layers.iter().enumerate().map(shift).collect()
 }
@@ -131,16 +140,17 @@ pub(crate) fn clear(staged: &Path) {
 fn find(mount: &Mount) -> Result<OwnedFd, StagingError> {
     // The path of a volume is the agent's own, or one of the node that the pod's author was allowed to name.
     let volume = match open(mount.source.as_str(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
-        Err(Errno::NOENT) => return Err(StagingError::NoSource(mount.source.clone())),
+        Err(Errno::NOENT) => {
+            return Err(StagingError::NoSource(mount.source.clone(), Errno::NOENT.into()));
+        }
         volume => volume.map_err(failed("open", Path::new(&mount.source)))?,
     };
     if mount.sub_path.is_empty() {
         return Ok(volume);
     }
-    let (destination, sub_path) = (mount.destination.clone(), mount.sub_path.clone());
     reach(&volume, Path::new(&mount.sub_path)).map_err(|error| match error {
-        Errno::XDEV => StagingError::Outside { destination, sub_path },
-        error => StagingError::SubPath { destination, sub_path, source: error.into() },
+        Errno::XDEV => StagingError::Outside,
+        error => StagingError::SubPath(error.into()),
     })
 }
 
@@ -183,10 +193,10 @@ fn open_below(folder: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, E
 }
 
 /// Mounts a source by its descriptor, with everything that is mounted below it.
-fn bind(mount: &Mount, point: &Path, users: Option<&Users>) -> Result<(), StagingError> {
-    let source = &find(mount)?;
+fn bind(mount: &Mount, point: &Path, users: Option<&Users>) -> Result<Inside, StagingError> {
+    let source = find(mount)?;
     let kind = FileType::from_raw_mode(
-        fstat(source).map_err(failed("look at the source of", point))?.st_mode,
+        fstat(&source).map_err(failed("look at the source of", point))?.st_mode,
     );
     let made =
         if kind == FileType::Directory { fs::create_dir_all(point) } else { fs::write(point, "") };
@@ -195,21 +205,27 @@ fn bind(mount: &Mount, point: &Path, users: Option<&Users>) -> Result<(), Stagin
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
-    let tree = open_tree(source, "", flags).map_err(failed("take the source of", point))?;
+    let tree = open_tree(&source, "", flags).map_err(failed("take the source of", point))?;
     if let Some(users) = users {
         let shifted = users.shift(&tree, mount.read_only);
         shifted.map_err(|error| StagingError::NotShifted(mount.source.clone(), error))?;
+    } else if mount.read_only {
+        set_attributes(&tree, MountAttrFlags::MOUNT_ATTR_RDONLY, mount.recursive_read_only, None)
+            .map_err(failed("set the read-only flag on", point))?;
     }
     move_mount(&tree, "", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(failed("mount the source of", point))?;
+    let content =
+        Inside::from(if mount.read_only && mount.allow_mount_points { source } else { tree });
     // The shim's namespace receives what is mounted on the node later, and a bind mount passes that on.
     let heard_by = match mount.propagation {
         Propagation::Private => MountPropagationFlags::PRIVATE,
         Propagation::HostToContainer => MountPropagationFlags::DOWNSTREAM,
-        Propagation::Bidirectional => return Ok(()),
+        Propagation::Bidirectional => return Ok(content),
     };
     mount_change(point, heard_by | MountPropagationFlags::REC)
-        .map_err(failed("limit what is passed on to", point))
+        .map_err(failed("limit what is passed on to", point))?;
+    Ok(content)
 }
 
 #[cfg(test)]

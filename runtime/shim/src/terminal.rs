@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use podium_shim_protocol::TerminalSize;
 use podium_shim_protocol::frame::Decoder;
+use rustix::process::Uid;
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer};
 use rustix::termios::{Winsize, tcsetwinsize};
 
 /// A socket that libcontainer sends the terminal to.
@@ -57,4 +59,11 @@ pub(crate) fn receive(stream: &UnixStream) -> io::Result<OwnedFd> {
 pub(crate) fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
     Ok(tcsetwinsize(terminal, size)?)
+}
+
+/// Gives the container's side of a terminal to its user, who could not open `/dev/stdout` otherwise. The group stays `tty`.
+pub(crate) fn set_owner(master: &OwnedFd, uid: u32) -> io::Result<()> {
+    let peer =
+        ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    Ok(rustix::fs::fchown(peer, Some(Uid::from_raw(uid)), None)?)
 }

@@ -5,17 +5,15 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
-use std::path::Path;
+use std::os::fd::OwnedFd;
 
-use libcontainer::syscall::linux::{AT_EMPTY_PATH, AT_RECURSIVE, MountAttr};
-use libcontainer::syscall::syscall::create_syscall;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use podium_shim_protocol::POD_IDS;
 use rustix::mount::MountAttrFlags;
 use rustix::thread::{capabilities, set_capabilities};
 
 use crate::founder::Namespace;
+use crate::staging;
 
 /// A user namespace with its ids mapped.
 #[derive(Debug)]
@@ -39,20 +37,11 @@ impl Users {
     pub(crate) fn shift(&self, tree: &OwnedFd, read_only: bool) -> io::Result<()> {
         let mut flags = MountAttrFlags::MOUNT_ATTR_IDMAP;
         flags.set(MountAttrFlags::MOUNT_ATTR_RDONLY, read_only);
-        let change = MountAttr {
-            attr_set: flags.bits().into(),
-            attr_clr: 0,
-            propagation: 0,
-            userns_fd: self.namespace.0.as_raw_fd().unsigned_abs().into(),
-        };
-        let all = AT_EMPTY_PATH | AT_RECURSIVE;
-        create_syscall()
-            .mount_setattr(tree.as_fd(), Path::new(""), all, &change, size_of::<MountAttr>())
-            .map_err(io::Error::other)
+        staging::set_attributes(tree, flags, true, Some(&self.namespace))
     }
 
     /// Makes files that belong to the pod's root.
-    pub(crate) fn as_root(&self, make: impl FnOnce()) -> io::Result<()> {
+    pub(crate) fn as_root<T>(&self, make: impl FnOnce() -> T) -> io::Result<T> {
         let held = capabilities(None)?;
         let group = setfsgid(Gid::from_raw(self.first_host_id));
         let user = setfsuid(Uid::from_raw(self.first_host_id));

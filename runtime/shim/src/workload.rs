@@ -1,22 +1,27 @@
-//! The last steps inside a container before its program runs: mounting a `/dev` of its own, finding the program, loading the filter, and undoing
+//! The last steps inside a container before its program runs: deferred mounts in `/dev`, finding the program, loading the filter, and undoing
 //! what the shim did to its own signals.
 #![allow(unsafe_code)]
 
+use std::collections::HashMap;
+use std::ffi::CString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
+use libcontainer::workload::{
+    Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
+};
 use nix::errno::Errno;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use oci_spec::runtime::Spec;
 use podium_shim_protocol::TerminalSize;
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, CWD, access};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use rustix::thread::{
     CapabilitySet, capabilities, capability_is_in_bounding_set, set_capabilities,
 };
 
 use crate::seccomp::Filter;
-use crate::{spec, terminal};
+use crate::terminal;
 
 /// Begins every message about a program that cannot be run, for the shim to tell this from other failures.
 pub(crate) const CANNOT_EXECUTE: &str = "cannot execute ";
@@ -27,19 +32,19 @@ pub(crate) struct Workload {
     filter: Option<Filter>,
     /// What the program finds its terminal to be. Set from inside, for by the time the shim has the master, the program runs.
     size: Option<TerminalSize>,
-    /// A volume waits at [`spec::WAITING_DEV`].
-    brings_dev: bool,
+    /// See [`crate::spec::deferred_mounts`].
+    deferred_mounts: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Workload {
     /// With a filter, the process must have been lent CAP_SYS_ADMIN ([`crate::spec`] does that).
     pub(crate) fn new(filter: Option<Filter>, size: Option<TerminalSize>) -> Self {
-        Self { filter, size, brings_dev: false }
+        Self { filter, size, deferred_mounts: Vec::new() }
     }
 
-    /// For the first process of a container that may bring its `/dev`, which takes the same loan.
-    pub(crate) fn with_dev(self, brings_dev: bool) -> Self {
-        Self { brings_dev, ..self }
+    /// For the first process of a container. Deferred mounts need CAP_SYS_ADMIN too.
+    pub(crate) fn with_deferred_mounts(self, deferred_mounts: Vec<(PathBuf, PathBuf)>) -> Self {
+        Self { deferred_mounts, ..self }
     }
 }
 
@@ -47,50 +52,80 @@ impl Executor for Workload {
     /// Runs inside the container as its user, right before the process reports that it is ready.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let refused = |message: String| ExecutorValidationError::ArgValidationError(message);
-        let process = spec
-            .process()
-            .as_ref()
-            .ok_or_else(|| refused("there is no process to run".to_owned()))?;
-        let program =
-            process.args().as_deref().and_then(<[String]>::first).map_or("", String::as_str);
-        let path = process
-            .env()
-            .iter()
-            .flatten()
-            .find_map(|variable| variable.strip_prefix("PATH="))
-            .unwrap_or_default();
-        if self.brings_dev {
-            rustix::mount::mount_bind_recursive(spec::WAITING_DEV, "/dev")
-                .map_err(|error| refused(format!("cannot mount the volume on /dev: {error}")))?;
+        for (from, to) in &self.deferred_mounts {
+            let flags = OpenTreeFlags::OPEN_TREE_CLONE
+                | OpenTreeFlags::OPEN_TREE_CLOEXEC
+                | OpenTreeFlags::AT_RECURSIVE;
+            // Unlike mount(2), this covers a symlink such as `/dev/stdout` instead of following it.
+            open_tree(CWD, from, flags)
+                .and_then(|tree| {
+                    move_mount(tree, "", CWD, to, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+                })
+                .map_err(|error| refused(format!("cannot mount {to:?}: {error}")))?;
         }
-        find(program, path)
-            .map_err(|reason| refused(format!("{CANNOT_EXECUTE}{program:?}: {reason}")))?;
+        Invocation::of(spec).map_err(refused)?;
         if let Some(filter) = &self.filter {
             filter.load().map_err(|error| refused(format!("cannot load the filter: {error}")))?;
         }
         give_back().map_err(|error| refused(format!("cannot give up a capability: {error}")))
     }
 
+    /// The environment is passed to execve(2) instead: libcontainer's map loses its order.
+    fn setup_envs(&self, _: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
+        Ok(())
+    }
+
     /// Becomes the program. By now the process counts as started, so that a failure can only be told on its standard error and by the
     /// exit codes that shells use.
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let args = spec.process().as_ref().and_then(|process| process.args().as_ref());
-        let args: Vec<std::ffi::CString> = args
-            .into_iter()
-            .flatten()
-            .map(|arg| std::ffi::CString::new(arg.as_bytes()))
-            .collect::<Result<_, _>>()
-            .map_err(|_| ExecutorError::InvalidArg)?;
-        let program = args.first().ok_or(ExecutorError::InvalidArg)?;
         if let Some(size) = self.size {
             // A wrong size is no reason not to run.
             let _ = terminal::resize(std::io::stdin(), size);
         }
         restore_signals();
-        let Err(error) = nix::unistd::execvp(program, &args);
-        let _ =
-            writeln!(std::io::stderr(), "podium: {CANNOT_EXECUTE}{program:?}: {}", error.desc());
-        std::process::exit(if error == Errno::ENOENT { 127 } else { 126 })
+        let (message, code) =
+            Invocation::of(spec).map_or_else(|message| (message, 127), Invocation::execute);
+        let _ = writeln!(std::io::stderr(), "podium: {message}");
+        std::process::exit(code)
+    }
+}
+
+/// The arguments of execve(2).
+struct Invocation {
+    file: CString,
+    args: Vec<CString>,
+    env: Vec<CString>,
+}
+
+impl Invocation {
+    fn of(spec: &Spec) -> Result<Self, String> {
+        let process = spec.process().as_ref().ok_or("there is no process to run")?;
+        let [args, env] =
+            [process.args(), process.env()].map(|list| list.as_deref().unwrap_or_default());
+        let program = args.first().map_or("", String::as_str);
+        let path = env.iter().find_map(|variable| variable.strip_prefix("PATH="));
+        let failed = |reason: String| format!("{CANNOT_EXECUTE}{program:?}: {reason}");
+        let file = find(program, path.unwrap_or_default()).map_err(failed)?;
+        let string = |bytes: &[u8]| CString::new(bytes).map_err(|error| failed(error.to_string()));
+        let strings = |list: &[String]| {
+            list.iter().map(|text| string(text.as_bytes())).collect::<Result<Vec<_>, _>>()
+        };
+        Ok(Self {
+            file: string(file.as_os_str().as_encoded_bytes())?,
+            args: strings(args)?,
+            env: strings(env)?,
+        })
+    }
+
+    /// Returns only on failure, with a message and an exit code.
+    fn execute(self) -> (String, i32) {
+        let Err(error) = nix::unistd::execvpe(&self.file, &self.args, &self.env);
+        let message = format!("{CANNOT_EXECUTE}{:?}: {}", self.file, error.desc());
+        if error == Errno::ENOENT {
+            (format!("{message} (the file exists, but not its interpreter or dynamic loader)"), 127)
+        } else {
+            (message, 126)
+        }
     }
 }
 

@@ -38,6 +38,8 @@ struct Known {
     pod: Arc<Pod>,
     volumes: PublishedVolumes,
     images: BTreeMap<String, PulledImage>,
+    /// The user of each container's latest instance, as the shim resolved it.
+    users: BTreeMap<String, protocol::User>,
     running: Running,
 }
 
@@ -53,7 +55,7 @@ pub(crate) struct Running {
 impl PodRuntime {
     pub(crate) fn new(host: Arc<Host>, pod: Arc<Pod>, running: Running) -> Self {
         let (volumes, images) = (PublishedVolumes::new(), BTreeMap::new());
-        let known = Known { pod, volumes, images, running };
+        let known = Known { pod, volumes, images, users: BTreeMap::new(), running };
         Self {
             name: PodRef::of(&known.pod),
             host,

@@ -1,6 +1,6 @@
 //! Reading a pod's object: its containers, and what its status says of them.
 
-use podium_types::k8s::api::core::v1::{Container, Pod};
+use podium_types::k8s::api::core::v1::{Container, ContainerStatus, Pod};
 
 pub(crate) use podium_pod::container_named as container;
 
@@ -18,15 +18,17 @@ pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     added.target_container_name.as_deref().filter(|target| !target.is_empty() && !sees_all)
 }
 
-/// Why a container waits.
-pub(crate) fn waiting_reason(pod: &Pod, name: &str) -> String {
+/// A container's status as the API has it.
+pub(crate) fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let lists = pod.status.iter().flat_map(|it| {
         [&it.container_statuses, &it.init_container_statuses, &it.ephemeral_container_statuses]
     });
-    lists
-        .flatten()
-        .flatten()
-        .find(|known| known.name == name)
+    lists.flatten().flatten().find(|known| known.name == name)
+}
+
+/// Why a container waits.
+pub(crate) fn waiting_reason(pod: &Pod, name: &str) -> String {
+    status(pod, name)
         .and_then(|known| known.state.as_ref()?.waiting.as_ref()?.reason.clone())
         .unwrap_or_else(|| "ContainerCreating".to_owned())
 }

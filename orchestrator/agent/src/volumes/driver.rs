@@ -87,6 +87,8 @@ pub(crate) struct Published {
     pub(crate) path: PathBuf,
     /// No container may write to it.
     pub(crate) read_only: bool,
+    /// The node created the volume for this pod alone, so it may add mount points to it even if the pod mounts it read-only.
+    pub(crate) pod_owned: bool,
     /// The path is a block device, for `volumeDevices`.
     pub(crate) block: bool,
     /// The layers of an image, top first, that are mounted in place of the path.

@@ -50,7 +50,7 @@ impl Driver for EmptyDirDriver {
         let source = Request::source(request.volume.empty_dir.as_ref())?;
         let in_memory = source.medium.as_deref() == Some("Memory");
         let path: PathBuf = if in_memory { local.in_memory() } else { local.on_disk() };
-        Ok(Published { path, ..Published::default() })
+        Ok(Published { path, pod_owned: true, ..Published::default() })
     }
 
     fn clean_up(&self, local: &mut LocalVolume<'_>) -> Result<(), VolumeError> {

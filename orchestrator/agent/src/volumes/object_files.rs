@@ -75,5 +75,5 @@ pub(super) fn publish(
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755))
         .map_err(failed("open", &folder))?;
     payload::write(&folder, files, request.fs_group())?;
-    Ok(Published { path: folder, read_only: true, ..Published::default() })
+    Ok(Published { path: folder, read_only: true, pod_owned: true, ..Published::default() })
 }

@@ -3,6 +3,8 @@
 //! The files lie in a folder of their own; `..data` is a symbolic link to it, and the names that containers see are
 //! links through `..data`. An update makes a new folder and renames a new link over `..data`: a reader sees all old
 //! files or all new ones. This is the layout of Kubernetes' atomic writer, which programs know and watch.
+//!
+//! The shim adds mount points for nested mounts. Updates keep them, because removing one would detach the mount from the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -51,7 +53,28 @@ pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<
     fs::rename(&link, &data).map_err(failed("replace", &data))?;
     link_names(volume, files)?;
     if let Some(old) = old {
-        removal::remove(&volume.join(old), &[])?;
+        let old = volume.join(old);
+        let moved = move_mount_points(&old, &folder).or_else(ignore_absence);
+        removal::remove(&old, &[])?;
+        moved.map_err(failed("move the mount points of", &old))?;
+    }
+    Ok(())
+}
+
+/// Moves the empty directories below `old` to `new`. The files never need one, so they are mount points; mounts follow a rename.
+fn move_mount_points(old: &Path, new: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(old)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), new.join(entry.file_name()));
+        if !entry.file_type()?.is_dir() {
+            continue;
+        }
+        if fs::read_dir(&from)?.next().is_some() {
+            move_mount_points(&from, &to)?;
+        } else if !to.exists() {
+            fs::create_dir_all(new)?;
+            fs::rename(from, to)?;
+        }
     }
     Ok(())
 }
@@ -97,15 +120,14 @@ fn link_names(volume: &Path, files: &Files) -> Result<(), VolumeError> {
     for name in &wanted {
         let link = volume.join(name);
         let target = Path::new(DATA).join(name);
-        if fs::read_link(&link).ok().as_ref() != Some(&target) {
-            remove_if_there(&link)?;
+        if fs::symlink_metadata(&link).is_err() {
             symlink(&target, &link).map_err(failed("link", &link))?;
         }
     }
     for entry in fs::read_dir(volume).map_err(failed("list", volume))? {
         let entry = entry.map_err(failed("list", volume))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with("..") && !wanted.contains(&name) {
+        if !name.starts_with("..") && !wanted.contains(&name) && entry.path().is_symlink() {
             remove_if_there(&entry.path())?;
         }
     }

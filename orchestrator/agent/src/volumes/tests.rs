@@ -353,3 +353,20 @@ fn volume_of_a_driver_that_is_not_here_is_left_and_named() {
     assert_eq!(refusal, "volumes of type replicated are not supported");
     assert!(!volume.exists() && node.folders.disk.exists());
 }
+
+#[test]
+fn update_keeps_the_mount_points_of_nested_mounts() {
+    let node = Node::with(json!({"a": "1"}));
+    let items = json!([{"key": "a", "path": "conf.d/a"}]);
+    let pod = pod(json!([{"name": "v", "configMap": {"name": "conf", "items": items}}]));
+    let volume = node.path(&pod);
+    let points = ["tls", "conf.d/deep/tls", "file"].map(|path| volume.join(path));
+    points[..2].iter().try_for_each(fs::create_dir_all).expect("directories");
+    fs::write(&points[2], "").expect("a file");
+    let inodes = || points.each_ref().map(|path| fs::metadata(path).expect("a mount point").ino());
+    let before = inodes();
+    *node.objects.map.lock().expect("a lock") = Some(json!({"a": "2"}));
+    node.refresh(&pod);
+    assert_eq!(fs::read_to_string(volume.join("conf.d/a")).expect("a file"), "2");
+    assert_eq!(inodes(), before);
+}

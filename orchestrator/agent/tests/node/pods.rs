@@ -508,3 +508,32 @@ fn image_of_a_volume_is_waited_for_and_then_kept_whoever_starts_again() {
         machine.wait("the deletion", |known| known.deleted.contains("u")).await;
     });
 }
+
+#[tokio::test]
+async fn mount_and_group_policies_reach_the_shim_and_the_status() {
+    let machine = Machine::new();
+    let agent = machine.agent().await;
+    let mut spec = redis();
+    spec["securityContext"] = json!({"supplementalGroupsPolicy": "Strict"});
+    let mut mounts = json!([
+        {"name": "data", "mountPath": "/a", "readOnly": true, "recursiveReadOnly": "IfPossible"},
+        {"name": "data", "mountPath": "/b", "readOnly": true},
+        {"name": "data", "mountPath": "/c"},
+    ]);
+    spec["containers"][0]["volumeMounts"] = mounts.clone();
+    agent.take(Change::Pod(machine.create("u", spec))).await;
+    machine.wait_running("u", "redis", 0).await;
+    let config = machine.shims.config(&machine.shim_dir("u"), "redis.0");
+    assert!(config.run_as.strict_groups && config.mounts[0].allow_mount_points);
+    assert!(config.mounts[0].recursive_read_only && !config.mounts[1].recursive_read_only);
+    mounts[0]["recursiveReadOnly"] = json!("Enabled");
+    mounts[1]["recursiveReadOnly"] = json!("Disabled");
+    machine.known(|known| {
+        let status = &json!(known.status("u"))["containerStatuses"][0];
+        assert_eq!(status["volumeMounts"], mounts);
+        assert_eq!(
+            status["user"],
+            json!({"linux": {"uid": 7, "gid": 8, "supplementalGroups": [8, 9]}})
+        );
+    });
+}

@@ -224,6 +224,7 @@ impl Shim {
             state: ContainerState::Created { pid: 7 },
             created_at: now(),
             log_bytes_lost: 0,
+            user: podium_shim_protocol::User { uid: 7, gid: 8, groups: vec![8, 9] },
         };
         let log = Path::new(&self.config.log_dir).join(&config.log_path);
         fs::create_dir_all(log.parent().expect("a folder")).expect("a folder");

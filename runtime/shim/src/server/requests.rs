@@ -66,7 +66,7 @@ impl Server {
         let path = std::path::Path::new(&self.pod.config.log_dir).join(&config.log_path);
         let log = Log::open(path, self.pod.config.log_limits);
         let number = self.poll.number();
-        let parts = (pid, created.group, created.runtime);
+        let parts = (pid, created.user, created.group, created.runtime);
         let mut container = Container::new(number, config, parts, log, time::now());
         container.terminal = created.terminal;
         let watched = self.watch_streams(&mut container, created.outputs, created.input);

@@ -44,7 +44,8 @@ impl Folders {
     }
 
     fn stage(&self, sub_path: &str) -> Result<PathBuf, StagingError> {
-        stage(&[self.mount(sub_path)], &self.staged, None).map(|mut points| points.remove(0))
+        let point = self.staged.join("0");
+        stage(&self.mount(sub_path), &point, None).map(|_| point)
     }
 }
 
@@ -106,7 +107,7 @@ fn sub_path_stays_in_its_volume() {
         symlink("../outside", folders.volume.join("up")).unwrap();
         for sub_path in ["out", "out/secret", "up", "../outside", "a/../../outside", "/etc"] {
             let error = folders.stage(sub_path).unwrap_err();
-            assert!(matches!(error, StagingError::Outside { .. }), "{sub_path}: {error}");
+            assert!(matches!(error, StagingError::Outside), "{sub_path}: {error}");
         }
         assert_eq!(fs::read_dir(&folders.staged).unwrap().count(), 0);
     });
@@ -148,7 +149,8 @@ fn clearing_leaves_mounted_what_was_passed_on() {
         mount_bind(&folders.volume, &folders.volume).unwrap();
         mount_change(&folders.volume, MountPropagationFlags::SHARED).unwrap();
         let mount = Mount { propagation: Propagation::Bidirectional, ..folders.mount("") };
-        let point = stage(&[mount], &folders.staged, None).unwrap().remove(0);
+        let point = folders.staged.join("0");
+        stage(&mount, &point, None).unwrap();
         // As a container does that may.
         fs::create_dir(point.join("disk")).unwrap();
         mount_bind(&folders.outside, point.join("disk")).unwrap();

@@ -3,7 +3,9 @@
 //! an error exactly when it is asked for.
 
 mod life;
+mod mounts;
 mod namespaces;
+mod processes;
 mod security;
 mod streams;
 mod support;

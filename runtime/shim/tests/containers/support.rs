@@ -14,8 +14,8 @@ use nix::sched::{CloneFlags, unshare};
 use podium_shim_protocol::client::{Client, Subscription};
 use podium_shim_protocol::group::ControlGroup;
 use podium_shim_protocol::{
-    ContainerConfig, ContainerState, Event, ExecExit, ExitRecord, PodConfig, PodStatus, paths,
-    record,
+    ContainerConfig, ContainerState, Event, ExecExit, ExitRecord, Mount, PodConfig, PodStatus,
+    paths, record,
 };
 
 /// Longer than anything here takes, even beside compilers on two cores.
@@ -140,6 +140,7 @@ impl TestPod {
             layers: vec![path(self.dir().join("top")), path(self.image())],
             upper_dir: path(own.join("upper")),
             work_dir: path(own.join("work")),
+            anonymous_volume_dir: path(own.join("volumes")),
             log_path: format!("main/{id}.log"),
             ..ContainerConfig::default()
         }
@@ -167,6 +168,29 @@ impl TestPod {
                 stderr,
             },
         )
+    }
+
+    /// The standard output of a container that must succeed.
+    pub(crate) fn output(&self, config: ContainerConfig) -> String {
+        let (exit, finished) = self.run_to_end(config);
+        assert_eq!(exit.code, 0, "{}", finished.stderr);
+        finished.stdout
+    }
+
+    /// Runs a shell script on the host, in the pod's directory. `top` is the image's top layer.
+    pub(crate) fn arrange(&self, script: &str) {
+        let status = Command::new("sh").args(["-ec", script]).current_dir(self.dir()).status();
+        assert!(status.unwrap().success(), "{script}");
+    }
+
+    /// A mount of a path in the pod's directory.
+    pub(crate) fn mount(&self, source: &str, destination: &str) -> Mount {
+        Mount {
+            volume: source.to_owned(),
+            source: self.dir().join(source).display().to_string(),
+            destination: destination.to_owned(),
+            ..Mount::default()
+        }
     }
 
     pub(crate) fn wait_for_exit(&self, id: &str) -> ExitRecord {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use podium_pod::{Hook, Instance, PodEvent, ProbeKind, ProbeOutcome, StartStage};
 use podium_shim_protocol::{self as protocol, FailureKind};
-use podium_types::k8s::api::core::v1::Container;
+use podium_types::k8s::api::core::v1::{Container, ContainerUser, LinuxContainerUser, PodStatus};
 
 use super::PodRuntime;
 use crate::container::{self, ContainerInputs, InstancePaths};
@@ -193,6 +193,7 @@ impl PodRuntime {
     /// What a shim says of a container, in the words of the machine.
     pub(crate) async fn event_of(self: &Arc<Self>, status: &protocol::ContainerStatus) -> PodEvent {
         let instance = Instance { container: status.name.clone(), attempt: status.attempt };
+        self.known(|known| known.users.insert(status.name.clone(), status.user.clone()));
         match &status.state {
             protocol::ContainerState::Created { .. } => PodEvent::InstanceCreated(instance),
             protocol::ContainerState::Running { started_at, .. } => {
@@ -206,6 +207,23 @@ impl PodRuntime {
                 PodEvent::InstanceExited { instance, exit }
             }
         }
+    }
+
+    /// Adds `user` to the container statuses. A container from before a restart of this process keeps the user that was reported.
+    pub(crate) fn with_users(&self, mut status: PodStatus) -> PodStatus {
+        let pod = self.pod();
+        let lists = [
+            &mut status.init_container_statuses,
+            &mut status.container_statuses,
+            &mut status.ephemeral_container_statuses,
+        ];
+        for container in
+            lists.into_iter().flatten().flatten().filter(|it| it.container_id.is_some())
+        {
+            let resolved = self.known(|known| known.users.get(&container.name).map(container_user));
+            container.user = resolved.or_else(|| spec::status(&pod, &container.name)?.user.clone());
+        }
+        status
     }
 
     /// How an instance ended, with its termination message.
@@ -271,6 +289,13 @@ impl PodRuntime {
         let _late = tokio::time::timeout(DISCARD_LIMIT, ended).await;
         let _gone = shim.remove(id).await;
     }
+}
+
+fn container_user(user: &protocol::User) -> ContainerUser {
+    let supplemental_groups = Some(user.groups.iter().copied().map(i64::from).collect());
+    let linux =
+        LinuxContainerUser { uid: user.uid.into(), gid: user.gid.into(), supplemental_groups };
+    ContainerUser { linux: Some(linux) }
 }
 
 /// What a refusal means for the status.
