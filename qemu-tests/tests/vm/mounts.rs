@@ -1,3 +1,5 @@
+//! Mounts and process limits of containers.
+//!
 //! A disk that somebody has mounted in a pod's folder outlives whatever removes the pod.
 
 use std::fs::File;
@@ -43,6 +45,51 @@ spec:
     volumeMounts: [{name: var, mountPath: /node/var, mountPropagation: Bidirectional}]
   volumes: [{name: var, hostPath: {path: /var}}]
 ";
+
+/// An unprivileged pod with nested volumes, a recursively read-only one, and a sysctl of its network interface.
+const NESTED: &str = "
+{apiVersion: v1, kind: ConfigMap, metadata: {name: nested}, data: {key: old}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: nested}
+spec:
+  terminationGracePeriodSeconds: 1
+  securityContext: {runAsUser: 1000, sysctls: [{name: net/ipv4/conf/eth0/log_martians, value: '1'}]}
+  containers:
+  - name: shell
+    image: busybox
+    imagePullPolicy: IfNotPresent
+    command: [sleep, '1000000']
+    volumeMounts:
+    - {name: outer, mountPath: /app}
+    - {name: inner, mountPath: /app/inner}
+    - {name: inner, mountPath: /app/conf/inner}
+    - {name: sys, mountPath: /host, readOnly: true, recursiveReadOnly: Enabled}
+  volumes:
+  - {name: outer, configMap: {name: nested, items: [{key: key, path: conf/key}]}}
+  - {name: inner, configMap: {name: nested}}
+  - {name: sys, hostPath: {path: /sys}}
+";
+
+fn container_has_its_mounts_limits_and_sysctls(rig: &mut Rig) -> anyhow::Result<()> {
+    let shell =
+        |rig: &Rig, script: &str| rig.kubectl.run(&["exec", "nested", "--", "sh", "-ec", script]);
+    rig.apply(NESTED)?;
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/nested", POD_LIMIT])?;
+    let script = "ulimit -Hn; ulimit -u; cat /proc/sys/net/ipv4/conf/eth0/log_martians
+                  grep -c '/host/fs/cgroup cgroup2 ro' /proc/mounts";
+    let found = shell(rig, script)?;
+    ensure!(found == "1048576\nunlimited\n1\n1\n", "{found}");
+    let features = "-o=jsonpath={..supplementalGroupsPolicy} {..recursiveReadOnlyMounts}";
+    ensure!(rig.kubectl.run(&["get", "nodes", features])? == "true true");
+    rig.kubectl.run(&["patch", "configmap", "nested", "-p", r#"{"data":{"key":"new"}}"#])?;
+    rig.until("the update in all three mounts", |rig| {
+        Ok((shell(rig, "cd /app; cat conf/key inner/key conf/inner/key")? == "newnewnew")
+            .then_some(()))
+    })?;
+    rig.kubectl.run(&["delete", "pod", "nested", "--wait=false"]).map(drop)
+}
 
 fn root(rig: &Rig, script: &str) -> anyhow::Result<String> {
     rig.kubectl.run(&["exec", "root", "--", "sh", "-c", script])
@@ -123,7 +170,11 @@ fn it_outlives_a_power_cut_amid_the_removal(rig: &mut Rig) -> anyhow::Result<()>
 
 #[test]
 fn a_disk_in_a_pods_folder_outlives_the_pod() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 5] = [
+    let scenarios: [Scenario; 6] = [
+        (
+            "a container has its mounts, limits and sysctls",
+            container_has_its_mounts_limits_and_sysctls,
+        ),
         ("a disk is mounted in a pod's folder", a_disk_is_mounted_in_a_pods_folder),
         ("it outlives the pod", it_outlives_the_pod),
         ("it outlives the node program", it_outlives_the_node_program),
