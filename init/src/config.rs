@@ -34,7 +34,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
 /// An Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
 /// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
@@ -86,8 +86,8 @@ pub struct Cluster {
     pub overlay: Overlay,
     /// What the cluster makes when it has formed, once in its life.
     pub manifests: Manifests,
-    /// What objects may take in the store, in MiB; the same on all machines of a cluster.
-    pub store_mib: u32,
+    /// The store's quota in MiB, if the config sets one; the same on all machines of a cluster.
+    pub store_mib: Option<u32>,
     /// The most machines that vote in the store, an odd number; the usual one if nothing is said.
     pub voters: Option<u32>,
     /// Whoever signs images of the operating system: Ed25519. With none, an administrator's word is enough.
@@ -100,6 +100,8 @@ pub struct Cluster {
     pub api_names: Vec<String>,
     /// Whether a cloud's controller-manager completes the Nodes.
     pub external_cloud: bool,
+    /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over, if the config sets them.
+    pub node_eviction_seconds: Option<u32>,
 }
 
 /// Levels of Kubernetes' Pod Security Standards.
@@ -145,10 +147,18 @@ impl fmt::Debug for Token {
 /// A registry host and the places to ask in its stead, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
-    /// The host in image references, as `k8s.gcr.io`.
+    /// The host in image references, as `k8s.gcr.io`, or `*` for every registry without an entry.
     pub host: String,
     /// Tried in order, before the host itself.
     pub mirrors: Vec<Mirror>,
+    /// Use only the mirrors, never the host itself.
+    pub skip_fallback: bool,
+    /// PEM certificates to trust for the host itself.
+    pub ca_pem: Option<String>,
+    /// Whether the host itself is contacted over HTTP instead of HTTPS.
+    pub plain_http: bool,
+    /// Whether any TLS certificate is accepted from the host itself.
+    pub insecure_skip_verify: bool,
 }
 
 /// Who has to have signed some images. Of the rules that an image falls under, the longest counts.
@@ -163,12 +173,16 @@ pub struct ImageSignatures {
 /// One place that serves the images of a registry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
-    /// `https://host[:port]`.
+    /// `http[s]://host[:port][/path]`.
     pub url: String,
     /// PEM certificates to trust for this mirror, besides none: without it the public roots apply.
     pub ca_pem: Option<String>,
     /// Basic authentication.
     pub credential: Option<Credential>,
+    /// Whether any TLS certificate is accepted from this mirror.
+    pub insecure_skip_verify: bool,
+    /// Whether the URL's path is the API root, to which `/v2` is not appended (containerd's `override_path`).
+    pub override_path: bool,
 }
 
 /// A name and a password for HTTP basic authentication. Its `Debug` form does not show the password.
@@ -186,6 +200,8 @@ impl fmt::Debug for Mirror {
             .field("url", &self.url)
             .field("own_ca", &self.ca_pem.is_some())
             .field("credential", &self.credential)
+            .field("insecure_skip_verify", &self.insecure_skip_verify)
+            .field("override_path", &self.override_path)
             .finish()
     }
 }

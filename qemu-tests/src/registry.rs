@@ -114,6 +114,7 @@ impl Registry {
         let registry = |host: &String| document::Registry {
             host: host.clone(),
             mirrors: vec![mirror.clone()],
+            ..document::Registry::default()
         };
         self.hosts.iter().map(registry).collect()
     }

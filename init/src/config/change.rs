@@ -51,6 +51,7 @@ pub fn between(
         "cluster.podSecurity": cluster.pod_security,
         "cluster.issuer": cluster.issuer,
         "cluster.apiNames": cluster.api_names,
+        "cluster.nodeEvictionSeconds": cluster.node_eviction_seconds,
         "machine.hostname": machine.hostname,
         "machine.install": machine.install,
         "machine.state.disk": machine.state_disk,

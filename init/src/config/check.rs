@@ -29,8 +29,8 @@ const POD_PREFIXES: std::ops::RangeInclusive<u8> = 8..=23;
 const SERVICE_PREFIXES: std::ops::RangeInclusive<u8> = 8..=26;
 /// More machines than this never form one cluster at once: only voters wait for each other.
 const EXPECT_MAX: u32 = 7;
-/// What objects may take, in MiB. A voter with 512 MiB of memory stands it: an object costs up to seven times its bytes.
-const STORE_MIB: u32 = 48;
+/// Detecting a silent node takes almost the minimum; more than an hour was not meant in seconds.
+const NODE_EVICTION_SECONDS_RANGE: [u32; 2] = [5, 3600];
 /// Less does not hold what a cluster of a few machines makes for itself and its events; more than 4 GiB was not meant in MiB.
 const STORE_MIB_RANGE: [u32; 2] = [8, 4096];
 /// Each write waits for more than half of the voters, and seven bear three deaths at once.
@@ -87,6 +87,9 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
 /// The lowest level whose programs read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
+    if cluster.node_eviction_seconds.is_some() || document.registries.iter().any(needs_level_6) {
+        return 6;
+    }
     if cluster.join_token.is_some() || !document.image_signatures.is_empty() {
         return 5;
     }
@@ -109,6 +112,20 @@ fn level(document: &Document) -> u32 {
     }
 }
 
+fn needs_level_6(registry: &document::Registry) -> bool {
+    let is_new = |mirror: &document::Mirror| {
+        mirror.url.starts_with("http://")
+            || mirror.insecure_skip_verify.is_some()
+            || mirror.override_path.is_some()
+    };
+    registry.host == "*"
+        || registry.ca.is_some()
+        || registry.skip_fallback.is_some()
+        || registry.plain_http.is_some()
+        || registry.insecure_skip_verify.is_some()
+        || registry.mirrors.iter().any(is_new)
+}
+
 impl Checker<'_> {
     fn problem(&mut self, field: impl Into<String>, reason: impl Into<String>) {
         let field = field.into();
@@ -125,6 +142,12 @@ impl Checker<'_> {
     fn within(&mut self, field: &str, found: u32, least: u32, most: u32) {
         if found < least || found > most {
             self.problem(field, format!("must be from {least} to {most}, found {found}"));
+        }
+    }
+
+    fn optional_within(&mut self, field: &str, found: Option<u32>, [least, most]: [u32; 2]) {
+        if let Some(found) = found {
+            self.within(field, found, least, most);
         }
     }
 
@@ -190,9 +213,9 @@ impl Checker<'_> {
             self.problem("cluster.manifests", reason);
             Manifests::default()
         });
-        let store_mib = cluster.store_mib.unwrap_or(STORE_MIB);
-        let [least, most] = STORE_MIB_RANGE;
-        self.within("cluster.storeMiB", store_mib, least, most);
+        self.optional_within("cluster.storeMiB", cluster.store_mib, STORE_MIB_RANGE);
+        let eviction = cluster.node_eviction_seconds;
+        self.optional_within("cluster.nodeEvictionSeconds", eviction, NODE_EVICTION_SECONDS_RANGE);
         if let Some(voters) =
             cluster.voters.filter(|it| !(1..=VOTERS_MAX).contains(it) || it % 2 == 0)
         {
@@ -218,13 +241,14 @@ impl Checker<'_> {
             service_cidr,
             overlay,
             manifests,
-            store_mib,
+            store_mib: cluster.store_mib,
             voters: cluster.voters,
             upgrade_keys,
             pod_security,
             issuer: cluster.issuer,
             api_names: self.api_names(cluster.api_names),
             external_cloud: self.is_external(cluster.cloud_provider.as_deref()),
+            node_eviction_seconds: eviction,
         }
     }
 
@@ -383,7 +407,7 @@ impl Checker<'_> {
         let mut checked = Vec::new();
         for (at, registry) in registries.into_iter().enumerate() {
             let field = format!("registries[{at}].host");
-            self.host(&field, &registry.host);
+            self.registry_host(&format!("registries[{at}]"), &registry);
             if !seen.insert(registry.host.clone()) {
                 self.problem(
                     &field,
@@ -394,22 +418,53 @@ impl Checker<'_> {
             for (number, mirror) in registry.mirrors.into_iter().enumerate() {
                 mirrors.push(self.mirror(&format!("registries[{at}].mirrors[{number}]"), mirror));
             }
-            checked.push(Registry { host: registry.host, mirrors });
+            checked.push(Registry {
+                host: registry.host,
+                mirrors,
+                skip_fallback: registry.skip_fallback.unwrap_or_default(),
+                ca_pem: registry.ca,
+                plain_http: registry.plain_http.unwrap_or_default(),
+                insecure_skip_verify: registry.insecure_skip_verify.unwrap_or_default(),
+            });
         }
         checked
     }
 
+    /// Checks the settings for the registry itself, as opposed to its mirrors.
+    fn registry_host(&mut self, field: &str, registry: &document::Registry) {
+        let is_plain = registry.plain_http == Some(true);
+        if registry.host != "*" {
+            self.host(&format!("{field}.host"), &registry.host);
+        } else if is_plain || registry.insecure_skip_verify == Some(true) || registry.ca.is_some() {
+            let reason = "ca, plainHTTP and insecureSkipVerify need a named host, found \"*\"";
+            self.problem(format!("{field}.host"), reason);
+        }
+        if registry.skip_fallback == Some(true) && registry.mirrors.is_empty() {
+            self.problem(format!("{field}.skipFallback"), "needs at least one mirror");
+        }
+        self.registry_ca(field, registry.ca.as_deref(), is_plain);
+    }
+
+    fn registry_ca(&mut self, field: &str, ca: Option<&str>, is_plain_http: bool) {
+        let Some(ca) = ca else { return };
+        if is_plain_http {
+            self.problem(format!("{field}.ca"), "has no effect with plain HTTP");
+        } else if !ca.contains("-----BEGIN CERTIFICATE-----") {
+            self.problem(format!("{field}.ca"), "holds no PEM certificate");
+        }
+    }
+
     fn mirror(&mut self, field: &str, mirror: document::Mirror) -> Mirror {
-        match mirror.url.strip_prefix("https://") {
+        let plain = mirror.url.strip_prefix("http://");
+        match plain.or_else(|| mirror.url.strip_prefix("https://")) {
             Some(host) if !host.is_empty() && !host.contains('@') => {}
             Some(_) | None => {
-                let reason = format!("must be https://host[:port], found {:?}", mirror.url);
+                let reason =
+                    format!("must be http[s]://host[:port][/path], found {:?}", mirror.url);
                 self.problem(format!("{field}.url"), reason);
             }
         }
-        if mirror.ca.as_ref().is_some_and(|ca| !ca.contains("-----BEGIN CERTIFICATE-----")) {
-            self.problem(format!("{field}.ca"), "holds no PEM certificate");
-        }
+        self.registry_ca(field, mirror.ca.as_deref(), plain.is_some());
         let credential = match (mirror.username, mirror.password) {
             (Some(username), Some(password)) => Some(Credential { username, password }),
             (None, None) => None,
@@ -428,6 +483,12 @@ impl Checker<'_> {
                 None
             }
         };
-        Mirror { url: mirror.url, ca_pem: mirror.ca, credential }
+        Mirror {
+            url: mirror.url,
+            ca_pem: mirror.ca,
+            credential,
+            insecure_skip_verify: mirror.insecure_skip_verify.unwrap_or_default(),
+            override_path: mirror.override_path.unwrap_or_default(),
+        }
     }
 }

@@ -78,7 +78,7 @@ pub struct Cluster {
     /// YAML documents, as a text: what the cluster makes when it has formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifests: Option<String>,
-    /// What objects may take in the memory of each voter; 48 if left out.
+    /// The store's quota in MiB; derived from the voters' memory if left out.
     #[serde(default, rename = "storeMiB", skip_serializing_if = "Option::is_none")]
     pub store_mib: Option<u32>,
     /// The most machines that vote in the store; three, and five from five machines on, if left out.
@@ -99,6 +99,9 @@ pub struct Cluster {
     /// `external` if a cloud's controller-manager runs in the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud_provider: Option<String>,
+    /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over; 5 to 3600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_eviction_seconds: Option<u32>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -124,11 +127,23 @@ pub struct Netboot {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Registry {
-    /// The host in image references.
+    /// The host in image references, or `*` for mirrors of every registry without an entry.
     pub host: String,
     /// Asked before the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
+    /// Use only the mirrors, never the host itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip_fallback: Option<bool>,
+    /// PEM certificates to trust for the host itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// Contact the host itself over HTTP instead of HTTPS.
+    #[serde(default, rename = "plainHTTP", skip_serializing_if = "Option::is_none")]
+    pub plain_http: Option<bool>,
+    /// Accept any TLS certificate from the host itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub insecure_skip_verify: Option<bool>,
 }
 
 /// One of `imageSignatures:`
@@ -151,7 +166,7 @@ pub struct ImageSignatures {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Mirror {
-    /// `https://host[:port]`.
+    /// `http[s]://host[:port][/path]`.
     pub url: String,
     /// PEM certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -162,6 +177,12 @@ pub struct Mirror {
     /// With `username`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// Accept any TLS certificate from this mirror.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub insecure_skip_verify: Option<bool>,
+    /// Use the URL's path as the API root and do not append `/v2`, as for `https://harbor.example/v2/proxy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub override_path: Option<bool>,
 }
 
 impl std::fmt::Debug for Mirror {

@@ -87,7 +87,7 @@ fn an_unknown_key_in_a_list_is_named_with_its_index() {
     assert_eq!(
         replaced("        username: podium\n", "        user: podium\n"),
         [
-            "registries[0].mirrors[0].user (line 19): unknown key; known here: url, ca, username, password"
+            "registries[0].mirrors[0].user (line 19): unknown key; known here: url, ca, username, password, insecureSkipVerify, overridePath"
         ]
     );
 }
@@ -180,7 +180,7 @@ fn other_machines_are_listed_by_address() {
 fn the_store_has_a_limit_that_can_be_set() {
     let large = GOOD.replace("  expect: 1\n", "  expect: 1\n  storeMiB: 512\n");
     let limit = |yaml| decode(yaml).expect("a good document").cluster.store_mib;
-    assert_eq!((limit(GOOD), limit(&large)), (48, 512));
+    assert_eq!((limit(GOOD), limit(&large)), (None, Some(512)));
     assert_eq!(
         replaced("  expect: 1\n", "  expect: 1\n  storeMiB: 1\n"),
         ["cluster.storeMiB (line 8): must be from 8 to 4096, found 1"]
@@ -351,9 +351,9 @@ fn a_written_document_reads_back() {
             mirrors: vec![document::Mirror {
                 url: "https://10.0.2.2:5000".to_owned(),
                 ca: Some("-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n".to_owned()),
-                username: None,
-                password: None,
+                ..document::Mirror::default()
             }],
+            ..document::Registry::default()
         }],
         timings: Some(document::Timings { factor: Some(3) }),
     };

@@ -375,7 +375,11 @@ fn strange_authority(config: &mut document::Document) {
         let ca = authority.self_signed(&key).ok()?.pem();
         let mut mirror = config.registries.first()?.mirrors.first()?.clone();
         mirror.ca = Some(ca);
-        Some(document::Registry { host: "registry.test".to_owned(), mirrors: vec![mirror] })
+        Some(document::Registry {
+            host: "registry.test".to_owned(),
+            mirrors: vec![mirror],
+            ..document::Registry::default()
+        })
     };
     let strange = strange();
     config.registries.extend(strange);
