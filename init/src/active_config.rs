@@ -63,6 +63,8 @@ enum Attempt {
 #[derive(Debug, Default)]
 pub(crate) struct ActiveConfig {
     written: Option<Written>,
+    /// An offered config that only an earlier release would accept. STATE shows whether one did.
+    refused: Option<Written>,
     status: ConfigStatus,
     attempt: Option<Attempt>,
     kept: Kept,
@@ -74,14 +76,27 @@ impl ActiveConfig {
         if self.written.is_some() {
             return;
         }
-        self.status.problems = match sources::find(modules) {
-            Ok(Some((source, text))) => match Written::read(text) {
-                Ok(written) => return self.take(written, source),
-                Err(error) => error.problems,
-            },
-            Ok(None) => Vec::new(),
-            Err(problem) => vec![problem],
-        };
+        match sources::find(modules) {
+            Ok(Some((source, text))) => self.offer(source, text),
+            Ok(None) => self.status.problems.clear(),
+            Err(problem) => self.status.problems = vec![problem],
+        }
+    }
+
+    fn offer(&mut self, source: ConfigSource, text: String) {
+        match config::decode(&text) {
+            Ok(config) => self.take(Written { config, text }, source),
+            Err(error) => {
+                self.status.problems = error.problems;
+                self.refused =
+                    config::decode_stored(&text).ok().map(|(config, _)| Written { config, text });
+            }
+        }
+    }
+
+    /// The disk on which to look for an existing STATE.
+    pub(crate) fn state_disk(&self) -> Option<&str> {
+        self.written.as_ref().or(self.refused.as_ref())?.config.machine.state_disk.as_deref()
     }
 
     /// Takes a first config. Whether it stays is seen when there is STATE.
@@ -116,6 +131,9 @@ impl ActiveConfig {
         use ConfigSource::{Esp, FwCfg, NoCloud};
         let may_replace = !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
         let kept = self.kept.config();
+        if self.refused.take().is_some_and(|it| kept.is_some() && self.kept.was_offered(&it.text)) {
+            self.status.problems.clear();
+        }
         if let Some(offered) = &self.written
             && (kept.is_none() || (may_replace && !self.kept.was_offered(&offered.text)))
         {
@@ -131,13 +149,16 @@ impl ActiveConfig {
     }
 
     fn restore(&mut self, kept: String, may_stay: bool) {
-        match Written::read(kept) {
-            Ok(kept) => {
+        match config::decode_stored(&kept) {
+            Ok((config, warnings)) => {
+                for warning in warnings {
+                    warn(&format!("the stored config needs correcting: {warning}"));
+                }
                 if !self.status.problems.is_empty() {
                     warn("running with the last good config, from STATE");
                 }
                 self.status.source = Some(ConfigSource::LastGood);
-                self.put(kept);
+                self.put(Written { config, text: kept });
             }
             // A newer version has taken it.
             Err(error) => {
@@ -152,7 +173,7 @@ impl ActiveConfig {
     pub(crate) fn announce(&mut self, now: Duration, new: Written, limit: Duration) {
         // Only for the next boot to say what became of it.
         let _ = self.kept.note_attempt(&new.digest());
-        self.attempt = Some(Attempt::Announced { new, begins: now + NOTICE, limit });
+        self.attempt = Some(Attempt::Announced { new, begins: now.saturating_add(NOTICE), limit });
         (self.status.on_trial, self.status.undone) = (true, None);
     }
 
@@ -172,7 +193,11 @@ impl ActiveConfig {
             return self.undo(&format!("it was not confirmed within {} s", limit.as_secs()));
         }
         let Some(Attempt::Announced { new, limit, .. }) = self.attempt.take() else { return false };
-        self.attempt = self.put(new).map(|old| Attempt::InForce { old, ends: now + limit, limit });
+        self.attempt = self.put(new).map(|old| Attempt::InForce {
+            old,
+            ends: now.saturating_add(limit),
+            limit,
+        });
         true
     }
 

@@ -12,6 +12,7 @@ use podium_init::slots::{self, Partition, Slot, Tries};
 use crate::console::chain;
 use crate::devices::firmware;
 use crate::disk::scan;
+use crate::hardware_wait;
 use crate::modules::ModuleLoader;
 use crate::trial::{Event, Trial, Verdict};
 
@@ -27,6 +28,11 @@ pub(crate) struct Boots {
     trial: Option<Trial>,
     /// Why it cannot stay, whatever the node says.
     hopeless: Option<String>,
+}
+
+/// The clock of a trial. Slow hardware is not the new version's fault, and would otherwise fail every upgrade.
+fn trial_time(uptime: Duration) -> Duration {
+    uptime.saturating_sub(hardware_wait::total())
 }
 
 impl Boots {
@@ -127,23 +133,24 @@ impl Boots {
         if let Some(why) = self.hopeless.take() {
             return Some(Verdict::GiveUp { why });
         }
-        let verdict = self.trial.as_mut()?.step(now, event)?;
+        let verdict = self.trial.as_mut()?.step(trial_time(now), event)?;
         self.trial = None;
         Some(verdict)
     }
 
     /// When to come back with [`Event::Tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        self.trial.as_ref()?.next_wake()
+        self.trial.as_ref()?.next_wake().map(|at| at.saturating_add(hardware_wait::total()))
     }
 
     /// Whether the watchdog may be fed.
     pub(crate) fn may_go_on(&self, now: Duration) -> bool {
-        self.trial.as_ref().is_none_or(|trial| trial.may_go_on(now))
+        self.trial.as_ref().is_none_or(|trial| trial.may_go_on(trial_time(now)))
     }
 
     /// The version that runs stays.
     pub(crate) fn bless(&mut self) -> Result<(), String> {
+        let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let blessed = self.open().and_then(|mut partition| {
             let renames = slots::bless(partition.slots(), self.running);
             partition.rename(&renames).map_err(|error| chain(&error))

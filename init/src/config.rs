@@ -5,7 +5,7 @@
 //! The shape of the YAML is in [`document`]; this module holds the checked values that programs use. Where a config
 //! comes from (fw_cfg, the ESP, the last good copy) is the binary's business.
 //!
-//! Invariant: a [`MachineConfig`] can only be made by [`decode`] (or by postcard, from a program that decoded it), so
+//! Invariant: a [`MachineConfig`] can only be made by [`decode`] or [`decode_stored`] (or by postcard, from a program that decoded it), so
 //! whoever holds one need not check it again.
 
 use std::fmt;
@@ -17,6 +17,7 @@ pub use machine::{DriveMatch, Encryption, Install, Machine, Proxy, Storage, Tain
 pub use manifests::Manifests;
 pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
 pub use podium_link::Cidr;
+pub use yaml::text_from_bytes;
 
 pub mod change;
 mod check;
@@ -24,7 +25,9 @@ pub mod document;
 mod machine;
 pub mod manifests;
 mod network;
+mod notation;
 mod outline;
+mod yaml;
 
 #[cfg(test)]
 mod tests;
@@ -35,6 +38,8 @@ pub const API_VERSION: &str = "podium.dev/v1";
 pub const KIND: &str = "MachineConfig";
 /// Counts what a program can read in a config. It goes up when something is added that older programs refuse.
 pub const LEVEL: u32 = 6;
+/// The largest config file: a few pages, and the cluster's initial manifests.
+pub const BYTES_MAX: usize = 1 << 20;
 /// An Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
 /// A token proves membership against anybody on the wire: 128 bits are beyond guessing, fewer are not.
@@ -140,7 +145,7 @@ impl Token {
 
 impl fmt::Debug for Token {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Token({} bits)", self.0.len() * 8)
+        write!(out, "Token({} bits)", self.0.len().saturating_mul(8))
     }
 }
 
@@ -247,6 +252,8 @@ impl fmt::Display for Problem {
     }
 }
 
+impl std::error::Error for Problem {}
+
 /// A document that is no machine config, and everything that is wrong with it (at least one problem).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("the machine config is not usable: {}", join(.problems))]
@@ -265,8 +272,24 @@ fn join(problems: &[Problem]) -> String {
 /// All problems that could be found: a document that is no YAML, or has an unknown key or a value of the wrong type,
 /// yields one; otherwise every value that cannot be meant yields its own.
 pub fn decode(yaml: &str) -> Result<MachineConfig, ConfigError> {
-    let outline = outline::Outline::of(yaml);
-    let document = document::parse(yaml, &outline)
-        .map_err(|problem| ConfigError { problems: vec![problem] })?;
-    check::check(document, &outline).map_err(|problems| ConfigError { problems })
+    decode_as(yaml, check::Origin::New).map(|(config, _)| config)
+}
+
+/// Reads a config that a machine already runs with. Mistakes that an earlier release accepted are returned as warnings, so that
+/// the machine still boots after an upgrade.
+///
+/// # Errors
+/// As for [`decode`], except for those mistakes.
+pub fn decode_stored(yaml: &str) -> Result<(MachineConfig, Vec<Problem>), ConfigError> {
+    decode_as(yaml, check::Origin::Stored)
+}
+
+fn decode_as(
+    text: &str,
+    origin: check::Origin,
+) -> Result<(MachineConfig, Vec<Problem>), ConfigError> {
+    let outline = outline::Outline::of(text);
+    let document =
+        yaml::parse(text, &outline).map_err(|problem| ConfigError { problems: vec![problem] })?;
+    check::check(document, &outline, origin).map_err(|problems| ConfigError { problems })
 }

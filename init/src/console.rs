@@ -1,9 +1,8 @@
 //! What the operator sees: one line per fact, with the time since the kernel started in front.
 //!
-//! A console that does not take text (a serial line nobody reads) must not stop the machine, so errors are ignored. The kernel's log
+//! A missing or blocked console must not stop the machine, so output goes through [`podium_init::stderr`]. The kernel's log
 //! has the same lines, and from there the flight recorder ([`crate::record`]).
 
-use std::io::Write as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -24,8 +23,7 @@ pub(crate) fn say(text: &str) {
     let now = uptime().as_secs_f64();
     // One write per line: programs that share the console do not cut into it.
     let line = format!("[{now:8.3}] {text}\r\n");
-    let _ = std::io::stdout().write_all(line.as_bytes());
-    let _ = std::io::stdout().flush();
+    podium_init::stderr::write(line.as_bytes());
     // A test has no place in the log of its machine.
     if std::process::id() == 1 {
         LOG.say(text);

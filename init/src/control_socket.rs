@@ -75,7 +75,7 @@ impl ControlSocket {
     pub(crate) fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() < CONNECTIONS_MAX && stream.set_nonblocking(true).is_ok() {
-                self.next += 1;
+                self.next = self.next.saturating_add(1);
                 let connection = Connection {
                     stream,
                     inbox: Inbox::default(),

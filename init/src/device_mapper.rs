@@ -164,7 +164,7 @@ impl DeviceMapper {
 /// With a zero behind it.
 fn ended<const BYTES: usize>(text: &[u8]) -> [u8; BYTES] {
     let mut bytes = [0; BYTES];
-    bytes.iter_mut().take(BYTES - 1).zip(text).for_each(|(to, from)| *to = *from);
+    bytes.iter_mut().take(BYTES.saturating_sub(1)).zip(text).for_each(|(to, from)| *to = *from);
     bytes
 }
 

@@ -89,7 +89,7 @@ fn write(
     let (first, rest): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(number, _)| *number == 0);
     for part in [rest, first] {
         for (number, block) in part {
-            let at = from + u64::from(number) * BLOCK_BYTES;
+            let at = from.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES));
             to.write_all_at(block, at).map_err(TemplateError::Write)?;
             if block.starts_with(&JOURNAL) {
                 at_journal(to, at).map_err(TemplateError::Write)?;
@@ -105,7 +105,7 @@ fn write(
 fn begin_elsewhere(partition: &fs::File, journal_at: u64) -> io::Result<()> {
     let mut sequence = [0u8; 4];
     rustix::rand::getrandom(&mut sequence, rustix::rand::GetRandomFlags::empty())?;
-    partition.write_all_at(&sequence, journal_at + SEQUENCE_AT)
+    partition.write_all_at(&sequence, journal_at.saturating_add(SEQUENCE_AT))
 }
 
 /// Blocks by their numbers.
@@ -149,7 +149,7 @@ impl Superblock {
         let (mut uuid, mut blocks) = ([0; 16], [[0; 4]; 2]);
         device.read_exact_at(&mut uuid, SUPERBLOCK_AT + UUID_AT)?;
         for (half, at) in blocks.iter_mut().zip(BLOCKS_AT) {
-            device.read_exact_at(half, SUPERBLOCK_AT + at)?;
+            device.read_exact_at(half, SUPERBLOCK_AT.saturating_add(at))?;
         }
         let [low, high] = blocks.map(|half| u64::from(u32::from_le_bytes(half)));
         Ok(Self { uuid, blocks: (high << 32) | low })

@@ -149,7 +149,7 @@ fn drive(folder: &Path) -> Option<Drive> {
     };
     Some(Drive {
         path: format!("/dev/{name}"),
-        bytes: sectors * 512,
+        bytes: sectors.saturating_mul(512),
         model: read("device/model"),
         serial: serials.into_iter().find(|serial| !serial.is_empty()).unwrap_or_default(),
         kind,
@@ -167,7 +167,7 @@ pub fn summary() -> String {
     let made = ["sys_vendor", "product_name", "product_serial"].map(firmware_says).join(" ");
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let memory = rustix::system::sysinfo();
-    let mebibytes = (memory.totalram * u64::from(memory.mem_unit)) >> 20;
+    let mebibytes = memory.totalram.saturating_mul(u64::from(memory.mem_unit)) >> 20;
     format!("{}, {processors} processors, {mebibytes} MiB", made.trim())
 }
 
@@ -217,20 +217,14 @@ fn plain(bytes: &[u8]) -> String {
 
 /// A shell glob with `*`, `?` and `[…]`, as the kernel writes them into aliases.
 pub fn matches(pattern: &str, text: &str) -> bool {
-    fn go(pattern: &[u8], text: &[u8]) -> bool {
-        match (pattern.split_first(), text.split_first()) {
-            (None, None) => true,
-            (Some((b'*', rest)), _) => {
-                go(rest, text) || text.split_first().is_some_and(|(_, later)| go(pattern, later))
+    /// The rest of the pattern, if its first element matches the byte.
+    fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+        match pattern.split_first()? {
+            (b'[', rest) => {
+                let (set, rest) = rest.split_at(rest.iter().position(|it| *it == b']')?);
+                rest.get(1..).filter(|_| in_set(set, byte))
             }
-            (Some((b'?', rest)), Some((_, later))) => go(rest, later),
-            (Some((b'[', rest)), Some((byte, later))) => {
-                let Some(end) = rest.iter().position(|byte| *byte == b']') else { return false };
-                let (set, rest) = rest.split_at(end);
-                in_set(set, *byte) && go(rest.get(1..).unwrap_or_default(), later)
-            }
-            (Some((wanted, rest)), Some((byte, later))) => wanted == byte && go(rest, later),
-            (Some(_), None) | (None, Some(_)) => false,
+            (wanted, rest) => (*wanted == b'?' || *wanted == byte).then_some(rest),
         }
     }
     fn in_set(set: &[u8], byte: u8) -> bool {
@@ -239,12 +233,32 @@ pub fn matches(pattern: &str, text: &str) -> bool {
             .any(|window| matches!(window, [from, b'-', to] if (*from..=*to).contains(&byte)));
         range || set.contains(&byte)
     }
-    go(pattern.as_bytes(), text.as_bytes())
+    let (mut pattern, mut text) = (pattern.as_bytes(), text.as_bytes());
+    // Backtracking only to the last `*` is enough, and keeps the time from growing exponentially.
+    let mut last_star = None;
+    loop {
+        while let [b'*', rest @ ..] = pattern {
+            (pattern, last_star) = (rest, Some((rest, text)));
+        }
+        let [byte, later @ ..] = text else { return pattern.is_empty() };
+        (pattern, text) = match (step(pattern, *byte), last_star) {
+            (Some(rest), _) => (rest, later),
+            (None, Some((rest, [_, later @ ..]))) => *last_star.insert((rest, later)),
+            (None, _) => return false,
+        };
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn glob_with_many_stars_terminates() {
+        let (pattern, text) = ("*a".repeat(40), "a".repeat(80));
+        assert!(matches(&pattern, &text) && !matches(&format!("{pattern}b"), &text));
+        assert!(matches(&"*".repeat(1 << 20), "") && matches("*ab*[b-d]?", "aabxcbx"));
+    }
 
     #[test]
     fn labels_name_features_kinds_of_disks_and_devices_that_pods_ask_for() {

@@ -28,7 +28,7 @@ pub fn keep_small() -> io::Result<()> {
     let rounds = || {
         let mut took = Duration::ZERO;
         loop {
-            thread::sleep((took * PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX));
+            thread::sleep(took.saturating_mul(PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX));
             let begun = Instant::now();
             give_back();
             took = begun.elapsed();

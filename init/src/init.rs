@@ -216,6 +216,6 @@ impl Init {
     /// How long the node may be silent. On trial that is the trial's business, and while it ends, nobody's.
     pub(crate) fn patience(&self) -> Option<Duration> {
         let may_be_ended = self.shutdown.is_none() && !self.boots.is_on_trial();
-        may_be_ended.then(|| trial::SILENCE * self.factor())
+        may_be_ended.then(|| trial::SILENCE.saturating_mul(self.factor()))
     }
 }

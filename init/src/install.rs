@@ -48,7 +48,7 @@ impl Installer {
     /// It begins when no drive has come for a while.
     pub(crate) fn want(&mut self, now: Duration) {
         if self.pid().is_none() {
-            *self = Self::Due(now + QUIET);
+            *self = Self::Due(now.saturating_add(QUIET));
         }
     }
 

@@ -13,8 +13,12 @@
 //! - [`os_image`]: what an image of the operating system says of itself, before it runs.
 //! - [`slots`]: the versions on a machine's EFI system partition, and how they are written so that one always boots.
 //! - [`recorder`]: what a machine said in its last boots, and how each of them ended.
+//! - [`stderr`]: console output that never fails or blocks.
 //!
 //! The program itself (boot phases, disks, supervision) is in the binary, next to this library.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod authority;
 pub mod config;
@@ -31,3 +35,4 @@ pub mod recorder;
 pub mod recovery;
 pub mod sealing;
 pub mod slots;
+pub mod stderr;

@@ -21,11 +21,15 @@
 //!  record          the flight recorder: a third one    alarm      what guards the boot until a watchdog does
 //!  install         from a medium to a disk             page       the machine at a glance, on screen and serial line
 //!  control_socket  connections of other programs       shutdown   what comes when the machine shuts down
+//!  hardware_wait   time blocked on drivers and disks
 //! ```
 //!
 //! What process 1 must never do: panic (there is no unwrap, expect or index in this program), block on the network,
 //! parse what came from it, or wait for a program it does not supervise. A phase that fails is reported and passed by;
 //! the machine stays up with what works.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod active_config;
 mod alarm;
@@ -38,6 +42,7 @@ mod devices;
 mod disk;
 mod esp;
 mod event_loop;
+mod hardware_wait;
 mod init;
 mod install;
 mod modules;
@@ -57,8 +62,11 @@ use std::process::ExitCode;
 
 use boot::Boot;
 use init::Init;
+use podium_init::stderr;
 
 fn main() -> ExitCode {
+    // For the children; process 1 replaces the hook.
+    stderr::abort_on_panic();
     let role = std::env::args().nth(1);
     match role.as_deref() {
         Some("net") => network::child::run(),
@@ -67,7 +75,9 @@ fn main() -> ExitCode {
         Some("install") => install::child::run(),
         Some(_) | None if std::process::id() == 1 => process_1(),
         Some(_) | None => {
-            eprintln!("init is process 1 of a Podium machine; it is not started by hand");
+            stderr::write_last_line(
+                "init is process 1 of a Podium machine; it is not started by hand",
+            );
             ExitCode::from(2)
         }
     }
@@ -76,9 +86,9 @@ fn main() -> ExitCode {
 /// Process 1 must not return, so this does not.
 fn process_1() -> ! {
     shutdown::reboot_on_panic();
-    alarm::set();
-    // Before the first child is started, so that the end of none is missed.
+    // Before the first child or thread starts: no exit may be missed, and threads inherit the mask.
     let signals = event_loop::block_signals();
+    alarm::set();
     let mut init = Init::new();
     let mut boot = Boot::new(boot::PHASES);
     boot.advance(&mut init);

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::Path;
 
 use crate::console::{chain, warn};
+use crate::hardware_wait;
 
 pub(crate) mod child;
 mod loader;
@@ -53,6 +54,7 @@ impl Modules {
     /// Waits until the child says something. True if there is nothing more to wait for: its list is finished, or there is no
     /// child any more.
     pub(crate) fn receive(&mut self) -> bool {
+        let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let Some(child) = &mut self.child else { return true };
         match child.receive(&mut self.loader) {
             Ok(failed) => self.failed = failed,

@@ -100,13 +100,13 @@ pub(crate) fn pivotable_root() -> Result<(), MountError> {
 /// Mounts everything that can be mounted; the first thing that cannot is the error, after all were tried.
 pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
     let mut first = None;
-    let mut mounted = 0;
+    let mut mounted = 0_usize;
     for entry in MOUNTS {
         let Mount { kind, target, flags, options } = entry;
         // devtmpfs has no folders of its own for what is mounted inside it.
         let _ = fs::create_dir_all(target);
         match mount(*kind, *target, *kind, *flags, Some(*options)) {
-            Ok(()) => mounted += 1,
+            Ok(()) => mounted = mounted.saturating_add(1),
             Err(error) => {
                 let source = error.into();
                 first = first.or(Some(MountError::Mount { kind, target, source }));

@@ -11,6 +11,7 @@ use podium_init::{heap, log_filter};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 
 use crate::console::{say, uptime, warn};
+use crate::hardware_wait;
 use crate::supervisor::{Event, Supervisor};
 
 /// The node is the last to go when memory is short, PID 1 apart.
@@ -33,7 +34,7 @@ pub(crate) struct NodeSupervisor {
     supervisor: Supervisor,
     last_exit: Option<String>,
     report: Option<NodeReport>,
-    /// When it last said how it is, if it does. From then on it has to.
+    /// The uptime at its last health report, less the time blocked on hardware. After the first report it must keep reporting.
     heard: Option<Duration>,
     role: Role,
     /// Whether its process is meant to end, for another.
@@ -115,7 +116,7 @@ impl NodeSupervisor {
             self.step(Event::Serving);
         }
         if report.health != Health::Unknown {
-            self.heard = Some(uptime());
+            self.heard = Some(uptime().saturating_sub(hardware_wait::total()));
         }
         self.report = Some(report);
     }
@@ -131,7 +132,8 @@ impl NodeSupervisor {
 
     /// When silence of this length will mean that it hangs.
     pub(crate) fn hangs_at(&self, patience: Duration) -> Option<Duration> {
-        self.heard.map(|heard| heard + patience)
+        self.heard
+            .map(|heard| heard.saturating_add(hardware_wait::total()).saturating_add(patience))
     }
 
     /// The process, while there is one.

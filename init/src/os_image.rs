@@ -192,7 +192,7 @@ pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
     let table = pe.saturating_add(24).saturating_add(optional_bytes);
     let mut found = Vec::new();
     for index in 0..count {
-        let at = table.saturating_add(index * SECTION_HEADER_BYTES);
+        let at = table.saturating_add(index.saturating_mul(SECTION_HEADER_BYTES));
         let name = slice(head, at, 8).ok_or(NotAnImage::Truncated)?;
         found.push(Section {
             name: String::from_utf8_lossy(name).trim_end_matches('\0').to_owned(),
@@ -220,8 +220,8 @@ fn unhex(text: &str) -> Option<[u8; 32]> {
     if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
-    for (index, byte) in digest.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(text.get(index * 2..index * 2 + 2)?, 16).ok()?;
+    for (at, byte) in (0..).step_by(2).zip(&mut digest) {
+        *byte = u8::from_str_radix(text.get(at..)?.get(..2)?, 16).ok()?;
     }
     Some(digest)
 }

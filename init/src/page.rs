@@ -59,7 +59,7 @@ impl Page {
             _ => !keyboard.is_terminal(),
         };
         self.is_asked = self.keyboard.take_if(is_gone).is_none()
-            && self.printed.as_ref().is_none_or(|(at, _)| uptime() > *at + PAUSE);
+            && self.printed.as_ref().is_none_or(|(at, _)| uptime() > at.saturating_add(PAUSE));
     }
 }
 
@@ -73,8 +73,7 @@ pub(crate) fn show(init: &mut Init) {
     let role = status.node.report.as_ref().filter(is_settled).map(|report| report.role.clone());
     let before = page.printed.as_ref().map(|(_, role)| role.clone());
     if std::mem::take(&mut page.is_asked) || (role.is_some() && role != before) {
-        let _ =
-            std::io::stdout().write_all(format!("\r\n{}\r\n\r\n", lines.join("\r\n")).as_bytes());
+        podium_init::stderr::write(format!("\r\n{}\r\n\r\n", lines.join("\r\n")).as_bytes());
         page.printed = Some((uptime(), role.or(before).unwrap_or_default()));
     }
     if let Some(screen) = page.screen.as_mut().filter(|_| lines != page.shown) {
@@ -169,7 +168,9 @@ fn wrap(name: &str, value: &str) -> Vec<String> {
     let mut lines = vec![format!(" {name:<width$}", width = INDENT - 2)];
     for word in value.split(|c: char| c.is_whitespace() || c.is_control()) {
         match lines.last_mut() {
-            Some(line) if line.len() + word.len() < COLUMNS => *line += &format!(" {word}"),
+            Some(line) if line.len().saturating_add(word.len()) < COLUMNS => {
+                *line += &format!(" {word}");
+            }
             _ => lines.push(format!("{:INDENT$}{word}", "")),
         }
     }

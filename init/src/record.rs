@@ -15,6 +15,7 @@ use podium_init::recorder::{self, About, BOOTS, Boot, FOLDER, Writer};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::thread::CapabilitySet;
 
+use crate::hardware_wait;
 use crate::init::Init;
 use crate::release::Release;
 use crate::supervisor::{Event, Supervisor};
@@ -70,6 +71,7 @@ impl Recorder {
 
 /// The phase of the boot: takes what is known of the boot before this one, and starts the child.
 pub(crate) fn start(init: &mut Init) -> Result<String, String> {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     if !init.state.is_mounted() {
         return Err("without STATE nothing that is said can be kept".to_owned());
     }
@@ -164,7 +166,7 @@ pub(crate) fn run() -> ExitCode {
     let kept = CapabilitySet::SYSLOG | CapabilitySet::SYS_RESOURCE;
     let recorded = crate::spawn::keep_capabilities(kept).and_then(|()| record());
     if let Err(error) = recorded {
-        eprintln!("the recorder ends: {error}");
+        podium_init::stderr::write_last_line(&format!("the recorder ends: {error}"));
     }
     ExitCode::FAILURE
 }

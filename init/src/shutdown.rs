@@ -76,7 +76,7 @@ impl Shutdown {
             kind,
             reason: reason.to_owned(),
             wipes: Vec::new(),
-            stage: Stage::Draining { until: now + grace },
+            stage: Stage::Draining { until: now.saturating_add(grace) },
         }
     }
 
@@ -103,12 +103,12 @@ impl Shutdown {
         match (self.stage, event) {
             (Stage::Draining { until }, Event::Tick) if now < until => None,
             (Stage::Draining { .. }, Event::NodeGone | Event::Tick) => {
-                self.stage = Stage::Terminating { until: now + TERMINATE_TIMEOUT };
+                self.stage = Stage::Terminating { until: now.saturating_add(TERMINATE_TIMEOUT) };
                 Some(Action::Terminate)
             }
             (Stage::Terminating { until }, Event::Tick) if now < until => None,
             (Stage::Terminating { .. }, Event::Tick) => {
-                self.stage = Stage::Killing { until: now + KILL_TIMEOUT };
+                self.stage = Stage::Killing { until: now.saturating_add(KILL_TIMEOUT) };
                 Some(Action::Kill)
             }
             (Stage::Killing { until }, Event::Tick) if now < until => None,
@@ -152,6 +152,7 @@ pub(crate) fn finish(shutdown: &Shutdown) {
             RebootCommand::PowerOff
         }
     };
+    podium_init::stderr::flush();
     if let Err(error) = reboot(command) {
         warn(&format!("the kernel does not end the machine: {error}"));
     }
@@ -170,6 +171,7 @@ pub(crate) fn reboot_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let why = format!("init has a bug: {panic}");
         warn(&why);
+        podium_init::stderr::flush();
         note(&why);
         signal_all(Signal::SIGKILL);
         mirrors::release_gates();
@@ -219,5 +221,11 @@ mod tests {
         assert_eq!(end(ShutdownKind::Reboot, "upgrade to 0.2.0"), "upgrade to 0.2.0");
         let off = end(ShutdownKind::PowerOff, "the power button");
         assert_eq!(off, "powered off: the power button");
+    }
+
+    #[test]
+    fn largest_grace_period_saturates() {
+        let shutdown = Shutdown::begin(KILL_TIMEOUT, ShutdownKind::Reboot, "test", Duration::MAX);
+        assert_eq!(shutdown.next_wake(), Some(Duration::MAX));
     }
 }

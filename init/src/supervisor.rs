@@ -131,7 +131,7 @@ impl Supervisor {
         match (self.state, event) {
             (State::Stopped, Event::Start) => self.spawn(now),
             (State::BackOff { until }, Event::Tick) if now >= until => {
-                self.restarts += 1;
+                self.restarts = self.restarts.saturating_add(1);
                 self.spawn(now)
             }
             (State::Starting { since }, Event::Started(pid)) => {
@@ -187,7 +187,7 @@ impl Supervisor {
     fn back_off(&mut self, now: Duration) -> Option<Action> {
         let wait = BACKOFF_MIN.saturating_mul(1 << self.failures.min(16)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
-        self.state = State::BackOff { until: now + wait };
+        self.state = State::BackOff { until: now.saturating_add(wait) };
         None
     }
 }

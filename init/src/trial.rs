@@ -78,7 +78,7 @@ impl Trial {
     /// Takes one event. `now` counts from the kernel's start.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
         if !self.leaderless {
-            self.spent += now.saturating_sub(self.seen);
+            self.spent = self.spent.saturating_add(now.saturating_sub(self.seen));
         }
         self.seen = now;
         match event {
@@ -93,7 +93,7 @@ impl Trial {
             Event::Tick => {}
         }
         match &self.lacking {
-            None if now >= self.serving_since + STEADY => Some(Verdict::Bless),
+            None if now >= self.serving_since.saturating_add(STEADY) => Some(Verdict::Bless),
             Some(why) if self.fallback && self.spent >= self.limit() => {
                 Some(Verdict::GiveUp { why: why.clone() })
             }
@@ -122,9 +122,10 @@ impl Trial {
 
     /// When to come back with [`Event::Tick`], if nothing happens until then.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        let steady = self.lacking.is_none().then_some(self.serving_since + STEADY);
+        let steady = self.lacking.is_none().then_some(self.serving_since.saturating_add(STEADY));
         let counts = self.fallback && self.lacking.is_some() && !self.leaderless;
-        let limit = counts.then(|| self.seen + self.limit().saturating_sub(self.spent));
+        let limit =
+            counts.then(|| self.seen.saturating_add(self.limit().saturating_sub(self.spent)));
         let silence = Some(self.silent_at()).filter(|at| *at > self.seen);
         [steady, limit, silence].into_iter().flatten().min()
     }
@@ -132,16 +133,17 @@ impl Trial {
     /// Whether the watchdog may be kept from resetting the machine. A node that hangs for as long as this has taken PID 1's own
     /// measures with it, which leave a reason behind and so come first.
     pub(crate) fn may_go_on(&self, now: Duration) -> bool {
-        let last_measure = (self.heard + SILENCE * self.factor).max(self.limit());
-        !self.fallback || now < last_measure + SILENCE * self.factor
+        let last_measure =
+            self.heard.saturating_add(SILENCE.saturating_mul(self.factor)).max(self.limit());
+        !self.fallback || now < last_measure.saturating_add(SILENCE.saturating_mul(self.factor))
     }
 
     fn silent_at(&self) -> Duration {
-        self.heard + SILENCE * self.factor
+        self.heard.saturating_add(SILENCE.saturating_mul(self.factor))
     }
 
     fn limit(&self) -> Duration {
-        LIMIT * self.factor
+        LIMIT.saturating_mul(self.factor)
     }
 }
 

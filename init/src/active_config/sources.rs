@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use podium_init::config::Problem;
+use podium_init::config::{self, Problem};
 use podium_init::protocol::ConfigSource;
 
 use crate::console::warn;
@@ -22,8 +22,6 @@ const MEDIA: [(&str, &str, ConfigSource); 2] = [
     (media::NO_CLOUD, "user-data", ConfigSource::NoCloud),
     (media::INSTALLER, "config.yaml", ConfigSource::Medium),
 ];
-/// A config is a page or two, and what its cluster is to run.
-const BYTES_MAX: u64 = 1 << 20;
 
 /// The first text that there is, and where it was found.
 pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, String)>, Problem> {
@@ -67,10 +65,7 @@ fn read(path: &Path) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
-    let mut text = String::new();
-    file.take(BYTES_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
-    }
-    Ok(Some(text))
+    let mut bytes = Vec::new();
+    file.take((config::BYTES_MAX + 1) as u64).read_to_end(&mut bytes)?;
+    config::text_from_bytes(&bytes).map(Some).map_err(io::Error::other)
 }

@@ -92,3 +92,22 @@ fn a_member_is_not_taken_by_a_stranger_a_stick_or_who_holds_its_encrypted_disk()
         assert!(name(&config) == "none" && !config.is_missing());
     }
 }
+
+#[test]
+fn config_accepted_by_an_earlier_release_boots_only_where_it_is_stored() {
+    let machine = "old, state: {disk: /dev/vdb}, network: {address: 10.96.0.10/24}";
+    let text = written("old").text.replace("old}", &format!("{machine}}}"));
+    let state = tempfile::tempdir().expect("a folder");
+    let kept = || Kept(state.path().to_owned());
+    let boot_with_offer = || {
+        let mut config = ActiveConfig { kept: kept(), ..ActiveConfig::default() };
+        config.offer(ConfigSource::Esp, text.clone());
+        assert_eq!(config.state_disk(), Some("/dev/vdb"));
+        config.settle(false);
+        (name(&config).to_owned(), config.status.problems.len())
+    };
+    assert_eq!(boot_with_offer(), ("none".to_owned(), 1));
+    kept().keep_offered(&text).expect("written");
+    assert_eq!(boot_with_offer(), ("old".to_owned(), 0));
+    assert_eq!(name(&boot(state.path(), None, false)), "old");
+}

@@ -12,6 +12,7 @@ use crate::devices::tpm::{Tpm, TpmError};
 use crate::devices::uevent::Uevents;
 use crate::devices::watchdog::Watchdog;
 use crate::disk::scan;
+use crate::hardware_wait;
 use crate::init::Init;
 use crate::modules::ModuleList;
 use crate::mounts;
@@ -105,6 +106,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
 }
 
 pub(super) fn find_config(init: &mut Init) -> Outcome {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     init.config.look_outside(&mut init.modules.loader);
     let status = init.config.status();
     match (init.config.get(), status.source) {
@@ -124,7 +126,9 @@ pub(super) fn start_network(init: &mut Init) -> Outcome {
 }
 
 pub(super) fn mount_state(init: &mut Init) -> Outcome {
-    init.state.mount(init.config.get().map(|config| &config.machine), &mut init.modules.loader);
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+    let machine = init.config.get().map(|config| &config.machine);
+    init.state.mount(machine, init.config.state_disk(), &mut init.modules.loader);
     let outcome = match init.state.status() {
         StateStatus::Mounted { device, size_bytes, made, encrypted } => {
             close_tpm();
@@ -156,6 +160,7 @@ fn close_tpm() {
 }
 
 pub(super) fn settle_slots(init: &mut Init) -> Outcome {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let (version, factor) = (&init.release.version, init.factor());
     init.boots.settle(version, init.state.status(), factor, &mut init.modules.loader)
 }
@@ -171,7 +176,7 @@ pub(super) fn set_hostname(init: &mut Init) -> Outcome {
 pub(super) fn finish_data_modules(init: &mut Init) -> Outcome {
     let before = init.modules.loader.count();
     let failed = init.modules.finish(ModuleList::Data);
-    let loaded = init.modules.loader.count() - before;
+    let loaded = init.modules.loader.count().saturating_sub(before);
     if failed.is_empty() { Ok(format!("{loaded} loaded")) } else { Err(failed.join("; ")) }
 }
 

@@ -9,13 +9,16 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use super::document::{self, Document};
 use super::outline::Outline;
 use super::{
-    API_VERSION, Cidr, Cluster, Credential, KIND, MachineConfig, Manifests, Mirror, Overlay,
-    PEER_PORT, PodSecurity, Problem, Registry, TOKEN_MIN_BYTES, Timings, Token, UPGRADE_KEY_BYTES,
+    API_VERSION, Cidr, Cluster, KIND, MachineConfig, Manifests, Overlay, PEER_PORT, PodSecurity,
+    Problem, TOKEN_MIN_BYTES, Timings, Token, UPGRADE_KEY_BYTES,
 };
+use crate::hardware::matches;
 
 mod images;
 mod machine;
 mod network;
+mod registries;
+mod selectors;
 
 /// SubjectPublicKeyInfo of an uncompressed P-256 key, up to the point itself (RFC 5480): the rest is always 65 bytes.
 const P256_HEADER: [u8; 26] = [
@@ -39,6 +42,29 @@ const VOTERS_MAX: u32 = 7;
 const PEERS_MAX: usize = 32;
 /// Slower than this is a typing error rather than an emulator.
 const TIMING_FACTOR_MAX: u32 = 100;
+const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
+const NO_VALUE: &str = "has no value; set one or remove the key";
+/// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select other
+/// hardware or turn a protection off.
+const NEVER_EMPTY: [&str; 10] = [
+    "cluster.voterToken",
+    "cluster.joinToken",
+    "cluster.podSecurity",
+    "cluster.upgradeKeys",
+    "*machine.state.disk",
+    "*machine.state.encryption",
+    "*machine.network.link",
+    "*machine.network.links*.match",
+    "*machine.network.links*.match.*",
+    "*machine.network.links*.bond.links?*",
+];
+
+/// Where a config comes from, which decides how [`Checker::problem_if_new`] reports.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Origin {
+    New,
+    Stored,
+}
 
 /// OpenID Connect Discovery, 4: a URL by https with a host, without query and fragment.
 fn is_issuer(text: &str) -> bool {
@@ -48,17 +74,35 @@ fn is_issuer(text: &str) -> bool {
 }
 
 fn is_p256(der: &[u8]) -> bool {
-    der.len() == P256_HEADER.len() + P256_POINT_BYTES && der.starts_with(&P256_HEADER)
+    der.len() == P256_HEADER.len().saturating_add(P256_POINT_BYTES) && der.starts_with(&P256_HEADER)
 }
 
 /// Collects problems while the values are read; a value that is wrong is replaced by something harmless.
 struct Checker<'a> {
     outline: &'a Outline,
     problems: Vec<Problem>,
+    origin: Origin,
+    warnings: Vec<Problem>,
+    /// The pod and Service ranges with their field names, once `cluster` is checked.
+    cluster_ranges: Vec<(&'static str, Cidr)>,
+    /// Whether programs before level 6 would refuse or misread how something is written.
+    has_level_6_notation: bool,
 }
 
-pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConfig, Vec<Problem>> {
-    let mut checker = Checker { outline, problems: Vec::new() };
+/// Returns the config and its warnings.
+pub(super) fn check(
+    document: Document,
+    outline: &Outline,
+    origin: Origin,
+) -> Result<(MachineConfig, Vec<Problem>), Vec<Problem>> {
+    let mut checker = Checker {
+        outline,
+        problems: Vec::new(),
+        origin,
+        warnings: Vec::new(),
+        cluster_ranges: Vec::new(),
+        has_level_6_notation: outline.has_empty_document(),
+    };
     checker.expect_text("apiVersion", &document.api_version, API_VERSION);
     checker.expect_text("kind", &document.kind, KIND);
     let level = level(&document);
@@ -69,16 +113,18 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
     let netboot = document.netboot.map(|netboot| checker.newcomers(netboot.machine));
     let factor = document.timings.and_then(|timings| timings.factor).unwrap_or(1);
     checker.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
+    checker.empty_fields();
     if checker.problems.is_empty() {
-        Ok(MachineConfig {
+        let config = MachineConfig {
             cluster,
             machine,
             registries,
             image_signatures,
             timings: Timings { factor },
             netboot,
-            level,
-        })
+            level: if checker.has_level_6_notation { level.max(6) } else { level },
+        };
+        Ok((config, checker.warnings))
     } else {
         Err(checker.problems)
     }
@@ -87,7 +133,9 @@ pub(super) fn check(document: Document, outline: &Outline) -> Result<MachineConf
 /// The lowest level whose programs read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
-    if cluster.node_eviction_seconds.is_some() || document.registries.iter().any(needs_level_6) {
+    if cluster.node_eviction_seconds.is_some()
+        || document.registries.iter().any(registries::needs_level_6)
+    {
         return 6;
     }
     if cluster.join_token.is_some() || !document.image_signatures.is_empty() {
@@ -112,25 +160,51 @@ fn level(document: &Document) -> u32 {
     }
 }
 
-fn needs_level_6(registry: &document::Registry) -> bool {
-    let is_new = |mirror: &document::Mirror| {
-        mirror.url.starts_with("http://")
-            || mirror.insecure_skip_verify.is_some()
-            || mirror.override_path.is_some()
-    };
-    registry.host == "*"
-        || registry.ca.is_some()
-        || registry.skip_fallback.is_some()
-        || registry.plain_http.is_some()
-        || registry.insecure_skip_verify.is_some()
-        || registry.mirrors.iter().any(is_new)
-}
-
 impl Checker<'_> {
     fn problem(&mut self, field: impl Into<String>, reason: impl Into<String>) {
         let field = field.into();
         let line = self.outline.line_of(&field);
         self.problems.push(Problem { field, line, reason: reason.into() });
+    }
+
+    /// Reports a mistake that an earlier release accepted. Every check that is added for an existing field must use this.
+    fn problem_if_new(&mut self, field: impl Into<String>, reason: impl Into<String>) {
+        self.problem(field, reason);
+        if matches!(self.origin, Origin::Stored) {
+            self.warnings.extend(self.problems.pop());
+        }
+    }
+
+    /// Returns `canonical`, and raises the config's level if it differs from what was written.
+    fn normalized(&mut self, written: &str, canonical: String) -> String {
+        self.has_level_6_notation |= written != canonical;
+        canonical
+    }
+
+    /// Base64 is often wrapped, or ends with a newline.
+    fn without_whitespace(&mut self, text: &str) -> String {
+        self.normalized(text, text.split_whitespace().collect())
+    }
+
+    fn empty_fields(&mut self) {
+        for field in self.outline.empty_fields() {
+            if NEVER_EMPTY.iter().any(|glob| matches(glob, field))
+                && self.problems.iter().all(|problem| problem.field != field)
+            {
+                self.problem_if_new(field, NO_VALUE);
+            }
+        }
+    }
+
+    /// Traffic to an address in the pod or Service range never reaches the machines' network.
+    fn outside_cluster_ranges(&mut self, field: &str, address: IpAddr) {
+        if let Some((name, range)) = self.cluster_ranges.iter().find(|(_, it)| it.contains(address))
+        {
+            let reason = format!(
+                "{address} lies in cluster.{name} {range}; choose a {name} outside the machines' network"
+            );
+            self.problem_if_new(field, reason);
+        }
     }
 
     fn expect_text(&mut self, field: &str, found: &str, wanted: &str) {
@@ -195,7 +269,6 @@ impl Checker<'_> {
         let admin_key = self.admin_key(&cluster.admin_key);
         let expect = cluster.expect.unwrap_or(1);
         self.within("cluster.expect", expect, 0, EXPECT_MAX);
-        let peers = self.peers(&cluster.peers);
         let pods = Cidr::v4(Ipv4Addr::new(10, 244, 0, 0), 16);
         let pod_cidr = self.range("cluster.podCIDR", cluster.pod_cidr, pods, POD_PREFIXES);
         let services = Cidr::v4(Ipv4Addr::new(10, 96, 0, 0), 16);
@@ -207,6 +280,8 @@ impl Checker<'_> {
                 format!("{service_cidr} overlaps podCIDR {pod_cidr}"),
             );
         }
+        self.cluster_ranges = vec![("podCIDR", pod_cidr), ("serviceCIDR", service_cidr)];
+        let peers = self.peers(&cluster.peers);
         let overlay = self.overlay(cluster.overlay.as_deref());
         let manifests = Manifests::read(cluster.manifests.unwrap_or_default());
         let manifests = manifests.unwrap_or_else(|reason| {
@@ -290,7 +365,9 @@ impl Checker<'_> {
                 Err(_) => peer.parse::<SocketAddr>().ok().filter(|address| address.port() != 0),
             };
             let usable = address.filter(|it| !it.ip().is_unspecified() && !it.ip().is_multicast());
-            if usable.is_none() {
+            if let Some(address) = usable {
+                self.outside_cluster_ranges(&format!("cluster.peers[{at}]"), address.ip());
+            } else {
                 self.problem(
                     format!("cluster.peers[{at}]"),
                     format!(
@@ -323,14 +400,15 @@ impl Checker<'_> {
 
     /// The reason never repeats the token: it goes to a console that others may read.
     fn token(&mut self, field: &str, text: &str) -> Token {
-        let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('='));
+        let bytes = URL_SAFE_NO_PAD
+            .decode(self.normalized(text, text.trim().to_owned()).trim_end_matches('='));
         match bytes {
             Err(_) => {
                 self.problem(field, "is not base64url (letters, digits, '-' and '_')");
             }
             Ok(bytes) if bytes.len() < TOKEN_MIN_BYTES => {
                 let least = TOKEN_MIN_BYTES * 8;
-                let found = bytes.len() * 8;
+                let found = bytes.len().saturating_mul(8);
                 self.problem(field, format!("must hold at least {least} bits, found {found}"));
             }
             Ok(bytes) => return Token(bytes),
@@ -339,7 +417,7 @@ impl Checker<'_> {
     }
 
     fn admin_key(&mut self, text: &str) -> Vec<u8> {
-        match STANDARD.decode(text) {
+        match STANDARD.decode(self.without_whitespace(text)) {
             Err(_) => self.problem("cluster.adminKey", "is not base64"),
             Ok(der) if !is_p256(&der) => {
                 self.problem(
@@ -355,6 +433,7 @@ impl Checker<'_> {
     fn upgrade_keys(&mut self, keys: &[String]) -> Vec<[u8; UPGRADE_KEY_BYTES]> {
         let mut found = Vec::new();
         for (at, text) in keys.iter().enumerate() {
+            let text = self.without_whitespace(text);
             match STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok()) {
                 Some(key) => found.push(key),
                 None => self.problem(
@@ -402,93 +481,23 @@ impl Checker<'_> {
         }
     }
 
-    fn registries(&mut self, registries: Vec<document::Registry>) -> Vec<Registry> {
-        let mut seen = std::collections::BTreeSet::new();
-        let mut checked = Vec::new();
-        for (at, registry) in registries.into_iter().enumerate() {
-            let field = format!("registries[{at}].host");
-            self.registry_host(&format!("registries[{at}]"), &registry);
-            if !seen.insert(registry.host.clone()) {
-                self.problem(
-                    &field,
-                    format!("{} is listed twice: put its mirrors together", registry.host),
-                );
-            }
-            let mut mirrors = Vec::new();
-            for (number, mirror) in registry.mirrors.into_iter().enumerate() {
-                mirrors.push(self.mirror(&format!("registries[{at}].mirrors[{number}]"), mirror));
-            }
-            checked.push(Registry {
-                host: registry.host,
-                mirrors,
-                skip_fallback: registry.skip_fallback.unwrap_or_default(),
-                ca_pem: registry.ca,
-                plain_http: registry.plain_http.unwrap_or_default(),
-                insecure_skip_verify: registry.insecure_skip_verify.unwrap_or_default(),
-            });
+    fn certificates(&mut self, field: &str, pem: &str) {
+        if !pem.contains("-----BEGIN CERTIFICATE-") {
+            return self.problem(field, "holds no PEM certificate");
         }
-        checked
-    }
-
-    /// Checks the settings for the registry itself, as opposed to its mirrors.
-    fn registry_host(&mut self, field: &str, registry: &document::Registry) {
-        let is_plain = registry.plain_http == Some(true);
-        if registry.host != "*" {
-            self.host(&format!("{field}.host"), &registry.host);
-        } else if is_plain || registry.insecure_skip_verify == Some(true) || registry.ca.is_some() {
-            let reason = "ca, plainHTTP and insecureSkipVerify need a named host, found \"*\"";
-            self.problem(format!("{field}.host"), reason);
-        }
-        if registry.skip_fallback == Some(true) && registry.mirrors.is_empty() {
-            self.problem(format!("{field}.skipFallback"), "needs at least one mirror");
-        }
-        self.registry_ca(field, registry.ca.as_deref(), is_plain);
-    }
-
-    fn registry_ca(&mut self, field: &str, ca: Option<&str>, is_plain_http: bool) {
-        let Some(ca) = ca else { return };
-        if is_plain_http {
-            self.problem(format!("{field}.ca"), "has no effect with plain HTTP");
-        } else if !ca.contains("-----BEGIN CERTIFICATE-----") {
-            self.problem(format!("{field}.ca"), "holds no PEM certificate");
-        }
-    }
-
-    fn mirror(&mut self, field: &str, mirror: document::Mirror) -> Mirror {
-        let plain = mirror.url.strip_prefix("http://");
-        match plain.or_else(|| mirror.url.strip_prefix("https://")) {
-            Some(host) if !host.is_empty() && !host.contains('@') => {}
-            Some(_) | None => {
-                let reason =
-                    format!("must be http[s]://host[:port][/path], found {:?}", mirror.url);
-                self.problem(format!("{field}.url"), reason);
-            }
-        }
-        self.registry_ca(field, mirror.ca.as_deref(), plain.is_some());
-        let credential = match (mirror.username, mirror.password) {
-            (Some(username), Some(password)) => Some(Credential { username, password }),
-            (None, None) => None,
-            (Some(_), None) => {
-                self.problem(
-                    format!("{field}.password"),
-                    "is missing: username and password go together",
-                );
-                None
-            }
-            (None, Some(_)) => {
-                self.problem(
-                    format!("{field}.username"),
-                    "is missing: username and password go together",
-                );
-                None
-            }
+        let is_intact = |block: &str| {
+            let body = block.split_once("\n-----END CERTIFICATE-----").map(|(body, _)| body);
+            let base64: String = body.unwrap_or_default().split_whitespace().collect();
+            STANDARD.decode(base64).is_ok_and(|der| !der.is_empty())
         };
-        Mirror {
-            url: mirror.url,
-            ca_pem: mirror.ca,
-            credential,
-            insecure_skip_verify: mirror.insecure_skip_verify.unwrap_or_default(),
-            override_path: mirror.override_path.unwrap_or_default(),
+        let mut headers = pem.lines().filter(|line| line.contains("BEGIN CERTIFICATE"));
+        if headers.any(|line| line.trim_end() != PEM_HEADER) {
+            let reason = format!(
+                "needs {PEM_HEADER} on a line of its own; write `|` after the key and indent all lines equally"
+            );
+            self.problem_if_new(field, reason);
+        } else if !pem.split(PEM_HEADER).skip(1).all(is_intact) {
+            self.problem_if_new(field, "holds a truncated or damaged PEM certificate");
         }
     }
 }

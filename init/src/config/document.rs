@@ -207,6 +207,14 @@ pub struct Timings {
 pub struct WriteError(#[source] serde_saphyr::ser::Error);
 
 impl Document {
+    /// Reads the document's structure without checking its values.
+    ///
+    /// # Errors
+    /// The first syntax error, unknown or missing key, or value of the wrong type.
+    pub fn from_yaml(yaml: &str) -> Result<Self, Problem> {
+        super::yaml::parse(yaml, &Outline::of(yaml))
+    }
+
     /// The document as YAML that [`super::decode`] reads back.
     ///
     /// # Errors
@@ -219,7 +227,7 @@ impl Document {
 /// The config for a machine that was booted by one with this config, which is found at `peer`: it joins, as a worker.
 /// None if the config boots nobody.
 pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
-    let own = parse(yaml, &Outline::of(yaml)).ok()?;
+    let own = Document::from_yaml(yaml).ok()?;
     let machine = Machine { hostname: Some(name.to_owned()), ..own.netboot?.machine };
     let mut cluster = Cluster {
         voter_token: None,
@@ -232,60 +240,4 @@ pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Do
         cluster.peers.push(peer.to_string());
     }
     Some(Document { cluster, machine: Some(machine), netboot: None, ..own })
-}
-
-/// Reads the shape; the first thing that does not fit is the problem.
-pub(super) fn parse(yaml: &str, outline: &Outline) -> Result<Document, Problem> {
-    serde_saphyr::from_str::<Document>(yaml).map_err(|error| problem(&error, outline))
-}
-
-/// Turns the decoder's error into the words of this module: field, line, reason.
-fn problem(error: &serde_saphyr::Error, outline: &Outline) -> Problem {
-    use serde_saphyr::Error;
-    let error = error.without_snippet();
-    let line = error
-        .location()
-        .and_then(|location| u32::try_from(location.line()).ok())
-        .filter(|line| *line > 0);
-    let at = line.map(|line| outline.path_at(line)).unwrap_or_default();
-    if let Error::SerdeMissingField { field, .. } = error {
-        let parent = outline.parent_of_missing(&at);
-        let line = outline.line_of(&parent).or(line);
-        return Problem { field: under(&parent, field), line, reason: "is missing".to_owned() };
-    }
-    let (field, reason) = match error {
-        Error::SerdeUnknownField { field, expected, .. } => (
-            under(&outline.parent_for(&at, field), field),
-            format!("unknown key; known here: {}", expected.join(", ")),
-        ),
-        Error::SerdeInvalidType { unexpected, expected, .. } => {
-            (at, format!("expected {expected}, found {unexpected}"))
-        }
-        Error::SerdeInvalidValue { unexpected, expected, .. } => {
-            (at, format!("expected {expected}, found {unexpected}"))
-        }
-        Error::InvalidScalar { ty, .. } => (at, format!("must be {}", meaning(ty))),
-        other => (at, first_line(&other.to_string())),
-    };
-    Problem { field, line, reason }
-}
-
-/// What a scalar type is called by people who write YAML.
-fn meaning(scalar: &str) -> &str {
-    match scalar {
-        "u32" | "u16" => "a whole number",
-        "bool" => "true or false",
-        other => other,
-    }
-}
-
-fn under(parent: &str, field: &str) -> String {
-    if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") }
-}
-
-/// The decoder explains itself over several lines and repeats the place, which the problem already names.
-fn first_line(text: &str) -> String {
-    let line = text.lines().next().unwrap_or(text);
-    let end = line.find(" at line ").unwrap_or(line.len());
-    line.get(..end).unwrap_or(line).to_owned()
 }

@@ -8,6 +8,9 @@ use std::fmt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::outline::Outline;
+use super::yaml;
+
 /// Together with the rest of the config they have to fit a frame of the control socket.
 pub const BYTES_MAX: usize = 512 << 10;
 /// All of them are taken over at once.
@@ -25,8 +28,9 @@ impl Manifests {
     pub fn documents<T: DeserializeOwned>(&self) -> Result<Vec<T>, String> {
         // YAML 1.2, as the API reads it: `y` and `on` are texts.
         let options = serde_saphyr::options! { strict_booleans: true };
-        serde_saphyr::from_multiple_with_options(&self.0, options)
-            .map_err(|error| error.without_snippet().to_string())
+        serde_saphyr::from_multiple_with_options(&self.0, options).map_err(|error| {
+            format!("in the manifests, {}", yaml::problem(&error, &Outline::of(&self.0)))
+        })
     }
 
     /// The manifests in a text, if every document names an object.

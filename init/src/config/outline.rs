@@ -1,10 +1,19 @@
-//! Which field stands on which line of a YAML document.
+//! A map between field paths and positions in a YAML file.
 //!
-//! The decoder knows lines, the checks know fields; a person wants both. This reads only the indentation of block
-//! style, which is how configs are written: keys inside `{…}` count as the key that holds the braces.
-//! It never fails: on a document that it cannot follow, paths are shorter or lines are missing.
+//! The deserializer reports positions and the checks report fields; an error message needs both. After a syntax error, the outline
+//! covers the text before it.
 
-/// The block-style keys of a document, in order.
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
+
+/// Line and column, both from 1.
+pub(super) type Position = (u32, u32);
+
+/// No field has a longer path. The outline ends at one, so that its size stays proportional to the file's.
+const PATH_BYTES_MAX: usize = 400;
+/// No config has more keys and values.
+const ENTRIES_MAX: usize = 50_000;
+
+/// The keys and values of a file, in order.
 #[derive(Debug, Default)]
 pub(super) struct Outline {
     entries: Vec<Entry>,
@@ -12,137 +21,132 @@ pub(super) struct Outline {
 
 #[derive(Debug)]
 struct Entry {
-    /// From 1.
-    line: u32,
+    position: Position,
     path: String,
+    kind: Kind,
 }
 
-/// An open block: everything indented deeper belongs to it.
-struct Level {
-    indent: usize,
-    path: String,
-    /// Items seen so far, if this is a sequence's level.
-    items: Option<usize>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// The path of the key's mapping is the first `parent_bytes` of its own.
+    Key {
+        parent_bytes: usize,
+    },
+    Value,
+    /// Null, or a blank string.
+    Empty,
+}
+
+/// What an open collection expects next.
+enum Next {
+    Key,
+    Value { path: String },
+    Item(usize),
 }
 
 impl Outline {
-    /// Reads the keys of `yaml`.
+    /// Reads the keys and values of `yaml`.
     pub(super) fn of(yaml: &str) -> Self {
-        let mut entries = Vec::new();
-        let mut levels: Vec<Level> = Vec::new();
-        let mut literal_deeper_than: Option<usize> = None;
-        for (number, line) in yaml.lines().enumerate() {
-            let number = u32::try_from(number + 1).unwrap_or(u32::MAX);
-            let mut rest = line.trim_start_matches(' ');
-            let mut indent = line.len() - rest.len();
-            if rest.is_empty() || rest.starts_with('#') {
-                continue;
+        let (mut entries, mut open) = (Vec::new(), Vec::new());
+        let parser = Parser::new_from_str(yaml.trim_start_matches('\u{feff}'));
+        for (event, span) in parser.map_while(Result::ok) {
+            let (text, kind, opens) = match &event {
+                Event::Scalar(text, style, ..) => (&**text, scalar_kind(text, *style), None),
+                Event::Alias(..) => ("", Kind::Value, None),
+                Event::MappingStart(..) => ("", Kind::Value, Some(Next::Key)),
+                Event::SequenceStart(..) => ("", Kind::Value, Some(Next::Item(0))),
+                Event::MappingEnd | Event::SequenceEnd => {
+                    open.pop();
+                    continue;
+                }
+                _ => continue,
+            };
+            let (path, kind) = advance(open.last_mut(), text, kind);
+            if path.len() > PATH_BYTES_MAX || entries.len() == ENTRIES_MAX {
+                break;
             }
-            if literal_deeper_than.is_some_and(|of| indent > of) {
-                continue;
-            }
-            literal_deeper_than = None;
-            while let Some(item) = rest.strip_prefix("- ").or_else(|| (rest == "-").then_some("")) {
-                open_item(&mut levels, indent);
-                let deeper = item.trim_start_matches(' ');
-                indent += rest.len() - deeper.len();
-                rest = deeper;
-                entries.push(Entry { line: number, path: current(&levels) });
-            }
-            let Some((key, value)) = split_key(rest) else { continue };
-            close_to(&mut levels, indent);
-            let parent = current(&levels);
-            let path = if parent.is_empty() { key.to_owned() } else { format!("{parent}.{key}") };
-            entries.push(Entry { line: number, path: path.clone() });
-            levels.push(Level { indent, path, items: None });
-            if matches!(value.trim().chars().next(), Some('|' | '>')) {
-                literal_deeper_than = Some(indent);
-            }
+            open.extend(opens.map(|next| (path.clone(), next)));
+            let position = [span.start.line(), span.start.col().saturating_add(1)];
+            let position = position.map(|it| u32::try_from(it).unwrap_or(u32::MAX)).into();
+            entries.push(Entry { position, path, kind });
         }
         Self { entries }
     }
 
-    /// The deepest field that begins on `line` or last before it; empty before the first key.
-    pub(super) fn path_at(&self, line: u32) -> String {
-        self.entries
-            .iter()
-            .rev()
-            .find(|entry| entry.line <= line)
-            .map(|entry| entry.path.clone())
-            .unwrap_or_default()
-    }
-
     /// The line where `path`, or else its nearest ancestor, begins.
-    pub(super) fn line_of(&self, path: &str) -> Option<u32> {
-        let mut path = path;
+    pub(super) fn line_of(&self, mut path: &str) -> Option<u32> {
         loop {
             if let Some(entry) = self.entries.iter().find(|entry| entry.path == path) {
-                return Some(entry.line);
+                return Some(entry.position.0);
             }
             path = path.get(..path.rfind(['.', '['])?)?;
         }
     }
 
-    /// The mapping that an unknown `key` was found in, when the decoder stopped at `at`.
-    pub(super) fn parent_for(&self, at: &str, key: &str) -> String {
-        match at.strip_suffix(key) {
-            Some(parent) if parent.is_empty() || parent.ends_with('.') => {
-                parent.trim_end_matches('.').to_owned()
-            }
-            _ => at.to_owned(),
+    /// The field whose key or value begins at `position`, or last before it.
+    pub(super) fn field_at(&self, position: Position) -> &str {
+        self.back_from(position).next().map_or("", |entry| &entry.path)
+    }
+
+    /// The field whose value begins at `position`. A block mapping begins at its first key.
+    pub(super) fn value_at(&self, position: Position) -> &str {
+        let value = self.back_from(position).find(|it| !matches!(it.kind, Kind::Key { .. }));
+        value.map_or("", |entry| &entry.path)
+    }
+
+    /// The mapping that begins or has a key at `position`.
+    pub(super) fn mapping_at(&self, position: Position) -> &str {
+        self.back_from(position).next().map_or("", |entry| match entry.kind {
+            Kind::Key { parent_bytes } => entry.path.get(..parent_bytes).unwrap_or_default(),
+            Kind::Value | Kind::Empty => &entry.path,
+        })
+    }
+
+    /// The fields that are present but have no value.
+    pub(super) fn empty_fields(&self) -> impl Iterator<Item = &str> {
+        self.entries.iter().filter(|it| it.kind == Kind::Empty).map(|it| it.path.as_str())
+    }
+
+    /// The first line of each document that has content.
+    pub(super) fn document_lines(&self) -> impl Iterator<Item = u32> {
+        let roots = self.entries.iter().filter(|it| it.path.is_empty() && it.kind == Kind::Value);
+        roots.map(|entry| entry.position.0)
+    }
+
+    /// Whether the file has an empty document, as after a trailing `---`.
+    pub(super) fn has_empty_document(&self) -> bool {
+        self.empty_fields().any(str::is_empty)
+    }
+
+    fn back_from(&self, position: Position) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().rev().filter(move |entry| entry.position <= position)
+    }
+}
+
+/// The path of `key` in the mapping at `parent`.
+pub(super) fn child(parent: &str, key: &str) -> String {
+    let dot = if parent.is_empty() || key.is_empty() { "" } else { "." };
+    format!("{parent}{dot}{key}")
+}
+
+fn scalar_kind(text: &str, style: ScalarStyle) -> Kind {
+    let is_null = style == ScalarStyle::Plain && (text == "~" || text.eq_ignore_ascii_case("null"));
+    if is_null || text.trim().is_empty() { Kind::Empty } else { Kind::Value }
+}
+
+/// Moves the innermost open collection past one node, and returns that node's path and kind.
+fn advance(collection: Option<&mut (String, Next)>, text: &str, kind: Kind) -> (String, Kind) {
+    let Some((parent, next)) = collection else { return (String::new(), kind) };
+    match std::mem::replace(next, Next::Key) {
+        Next::Key => {
+            let path = child(parent, text);
+            *next = Next::Value { path: path.clone() };
+            (path, Kind::Key { parent_bytes: parent.len() })
+        }
+        Next::Value { path } => (path, kind),
+        Next::Item(index) => {
+            *next = Next::Item(index.saturating_add(1));
+            (format!("{parent}[{index}]"), kind)
         }
     }
-
-    /// The mapping that lacks a key, when the decoder stopped at `at`: the mapping's first key, or its own.
-    pub(super) fn parent_of_missing(&self, at: &str) -> String {
-        let has_children = self.entries.iter().any(|entry| {
-            entry
-                .path
-                .strip_prefix(at)
-                .is_some_and(|rest| rest.starts_with('.') || rest.starts_with('['))
-        });
-        if has_children || at.ends_with(']') {
-            return at.to_owned();
-        }
-        at.rfind('.').and_then(|dot| at.get(..dot)).unwrap_or_default().to_owned()
-    }
-}
-
-/// Ends every block that is not the parent of a key at `indent`.
-fn close_to(levels: &mut Vec<Level>, indent: usize) {
-    while levels.last().is_some_and(|level| level.indent >= indent) {
-        levels.pop();
-    }
-}
-
-/// Begins the next item of the sequence at `indent`, which may stand as deep as the key that holds it.
-fn open_item(levels: &mut Vec<Level>, indent: usize) {
-    while levels.last().is_some_and(|level| level.indent > indent) {
-        levels.pop();
-    }
-    let is_sequence =
-        levels.last().is_some_and(|level| level.items.is_some() && level.indent == indent);
-    let parent = if is_sequence { levels.pop() } else { None };
-    let (base, next) = match parent {
-        Some(level) => (base_of(&level.path).to_owned(), level.items.map_or(0, |items| items + 1)),
-        None => (current(levels), 0),
-    };
-    levels.push(Level { indent, path: format!("{base}[{next}]"), items: Some(next) });
-}
-
-fn base_of(path: &str) -> &str {
-    path.rfind('[').and_then(|bracket| path.get(..bracket)).unwrap_or(path)
-}
-
-fn current(levels: &[Level]) -> String {
-    levels.last().map(|level| level.path.clone()).unwrap_or_default()
-}
-
-/// `key: value` or `key:`; quotes around the key are dropped.
-fn split_key(text: &str) -> Option<(&str, &str)> {
-    let colon = text.find(": ").or_else(|| text.ends_with(':').then(|| text.len() - 1))?;
-    let (key, value) = text.split_at(colon);
-    let key = key.trim().trim_matches(['"', '\'']);
-    let plain = !key.is_empty() && !key.contains(['{', '[', '#', ' ']);
-    plain.then(|| (key, value.get(1..).unwrap_or_default()))
 }

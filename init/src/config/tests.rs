@@ -3,6 +3,7 @@
 use super::*;
 
 mod machine;
+mod notation;
 
 const GOOD: &str = "\
 apiVersion: podium.dev/v1
@@ -122,7 +123,7 @@ fn a_short_token_is_refused_without_being_shown() {
 fn a_value_of_the_wrong_type_is_named() {
     assert_eq!(
         replaced("expect: 1", "expect: many"),
-        ["cluster.expect (line 7): must be a whole number"]
+        ["cluster.expect (line 7): must be a whole number in the field's range, without a unit"]
     );
 }
 
@@ -148,8 +149,8 @@ fn all_bad_values_are_reported_together() {
 #[test]
 fn overlapping_ranges_are_refused() {
     assert_eq!(
-        replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.0.0.0/8\n"),
-        ["cluster.serviceCIDR (line 3): 10.96.0.0/16 overlaps podCIDR 10.0.0.0/8"]
+        replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.64.0.0/10\n"),
+        ["cluster.serviceCIDR (line 3): 10.96.0.0/16 overlaps podCIDR 10.64.0.0/10"]
     );
     assert_eq!(
         replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.244.1.0/16\n"),

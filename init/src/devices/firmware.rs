@@ -54,9 +54,11 @@ pub(crate) fn boot_first(modules: &mut ModuleLoader, partition: &Partition) -> i
 fn load_option(partition: &Partition) -> Vec<u8> {
     const ACTIVE: u32 = 1;
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or_default().to_le_bytes();
-    let node = |kind: [u8; 2], data: &[u8]| [&kind[..], &length(data.len() + 4), data].concat();
+    let node = |kind: [u8; 2], data: &[u8]| {
+        [&kind[..], &length(data.len().saturating_add(4)), data].concat()
+    };
     let Partition { number, first, last, id, .. } = partition;
-    let sectors = last - first + 1;
+    let sectors = last.saturating_sub(*first).saturating_add(1);
     let drive =
         [&number.to_le_bytes()[..], &first.to_le_bytes(), &sectors.to_le_bytes(), &id.0, &[2, 2]];
     let file = utf16(r"\EFI\BOOT\BOOTX64.EFI");

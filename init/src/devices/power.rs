@@ -63,7 +63,10 @@ impl AsFd for PowerButton {
 
 fn is_power_down(event: &[u8]) -> bool {
     let short = |at: usize| {
-        event.get(at..at + 2).and_then(|bytes| bytes.try_into().ok()).map(u16::from_le_bytes)
+        event
+            .get(at..at.saturating_add(2))
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u16::from_le_bytes)
     };
     let value = event.get(20..24).and_then(|bytes| bytes.try_into().ok()).map(i32::from_le_bytes);
     short(16) == Some(EV_KEY) && short(18) == Some(KEY_POWER) && value == Some(1)

@@ -156,7 +156,7 @@ impl Tpm {
         }
         body.extend(parameters.concat());
         let tag: u16 = if session.is_some() { 0x8002 } else { 0x8001 };
-        let length = u32::try_from(body.len() + 10).unwrap_or_default();
+        let length = u32::try_from(body.len().saturating_add(10)).unwrap_or_default();
         let command = [&tag.to_be_bytes()[..], &length.to_be_bytes(), &code.to_be_bytes(), &body];
         let mut code = 0;
         for _ in 0..3 {

@@ -1,9 +1,15 @@
 //! The watchdog, which resets a machine whose PID 1 is stuck.
+//!
+//! The event loop feeds it. A second thread does so only while PID 1 waits for slow hardware ([`crate::hardware_wait`]).
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::Path;
+use std::thread;
 use std::time::Duration;
+
+use crate::console::warn;
+use crate::hardware_wait;
 
 const DEVICE: &str = "/dev/watchdog";
 /// What the driver found when it was loaded, as a number of flags.
@@ -33,6 +39,9 @@ impl Watchdog {
         let found = fs::read_to_string(FOUND).unwrap_or_default();
         let has_reset = found.trim().parse().is_ok_and(|flags: u32| flags & HAS_RESET != 0);
         let device = File::options().write(true).open(DEVICE).ok()?;
+        if let Err(error) = device.try_clone().and_then(feed_during_hardware_waits) {
+            warn(&format!("the watchdog will not be fed while slow hardware starts: {error}"));
+        }
         Some(Self { device, next: now, has_reset })
     }
 
@@ -47,7 +56,17 @@ impl Watchdog {
             if may_go_on {
                 let _ = self.device.write_all(&[0]);
             }
-            self.next = now + PING_EVERY;
+            self.next = now.saturating_add(PING_EVERY);
         }
     }
+}
+
+fn feed_during_hardware_waits(mut device: File) -> io::Result<()> {
+    let feed = move || loop {
+        thread::sleep(PING_EVERY);
+        if hardware_wait::is_active() {
+            let _ = device.write_all(&[0]);
+        }
+    };
+    thread::Builder::new().name("watchdog".to_owned()).spawn(feed).map(drop)
 }

@@ -120,7 +120,7 @@ fn use_partition((disk, table, number): (&Disk, &Table, u32)) -> Decision {
         .find(|partition| partition.number == number)
         .map_or(0, |partition| partition.last);
     let (_, limit) = table.free_end(disk.sectors);
-    let grow = end == last_of_all && limit >= end + GROW_SECTORS_MIN;
+    let grow = end == last_of_all && limit >= end.saturating_add(GROW_SECTORS_MIN);
     let repair = matches!(disk.contents, Contents::Partitioned(_, TableCopy::Backup));
     Decision::Use {
         disk: disk.path.clone(),

@@ -12,6 +12,7 @@ use rustix::mount::MountFlags;
 
 use super::scan;
 use crate::console::warn;
+use crate::hardware_wait;
 
 /// The empty file system, in the initramfs.
 pub(crate) const TEMPLATE: &str = "/lib/podium/state.template";
@@ -70,11 +71,12 @@ pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) ->
 /// # Errors
 /// The kernel's.
 fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
+    let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
     let wanted = partition_bytes / BLOCK_BYTES;
     let statistics = rustix::fs::statvfs(mount_point)?;
-    let present = statistics.f_blocks * statistics.f_frsize / BLOCK_BYTES;
+    let present = statistics.f_blocks.saturating_mul(statistics.f_frsize) / BLOCK_BYTES;
     // What statvfs counts lacks the file system's own tables, so the kernel is asked when in doubt: it knows.
-    if present + present / 16 >= wanted {
+    if present.saturating_add(present / 16) >= wanted {
         return Ok(false);
     }
     resize(&fs::File::open(mount_point)?, wanted)?;

@@ -108,8 +108,9 @@ impl Table {
     /// usable one, both aligned.
     pub(crate) fn free_end(&self, disk_sectors: u64) -> (u64, u64) {
         let used = self.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
-        let first = (used + 1).max(ALIGN).next_multiple_of(ALIGN);
-        let last = disk_sectors.saturating_sub(ENTRY_SECTORS + 1) / ALIGN * ALIGN;
+        let first =
+            used.saturating_add(1).max(ALIGN).checked_next_multiple_of(ALIGN).unwrap_or(u64::MAX);
+        let last = (disk_sectors.saturating_sub(ENTRY_SECTORS + 1) / ALIGN).saturating_mul(ALIGN);
         (first, last.saturating_sub(1))
     }
 
@@ -143,7 +144,7 @@ impl Table {
             put(entry, 40, &partition.last.to_le_bytes());
             put(entry, 48, &partition.attributes.to_le_bytes());
             for (index, unit) in partition.name.iter().take(36).enumerate() {
-                put(entry, 56 + index * 2, &unit.to_le_bytes());
+                put(entry, index.saturating_mul(2).saturating_add(56), &unit.to_le_bytes());
             }
         }
         bytes
@@ -210,7 +211,7 @@ fn parse<'a>(
     if entry_bytes < ENTRY_BYTES || count.checked_mul(entry_bytes)? > ENTRIES * ENTRY_BYTES {
         return None;
     }
-    let bytes = entries(u64_at(header, 72)?, count * entry_bytes)?;
+    let bytes = entries(u64_at(header, 72)?, count.saturating_mul(entry_bytes))?;
     if crc32(bytes) != u32_at(header, 88)? {
         return None;
     }
@@ -220,7 +221,7 @@ fn parse<'a>(
         let kind = Guid(slice(entry, 0, 16)?.try_into().ok()?);
         if kind != Guid::default() {
             partitions.push(Partition {
-                number: u32::try_from(index + 1).ok()?,
+                number: u32::try_from(index.saturating_add(1)).ok()?,
                 kind,
                 id: Guid(slice(entry, 16, 16)?.try_into().ok()?),
                 first: u64_at(entry, 32)?,
@@ -393,5 +394,13 @@ mod tests {
     #[test]
     fn the_checksum_is_the_known_one() {
         assert_eq!(crc32(b"123456789"), 0xCBF4_3926);
+    }
+
+    #[test]
+    fn partition_ending_at_the_largest_sector_leaves_no_free_space() {
+        let mut table = crate::disk::table::new(1 << 21, &[(STATE_TYPE, STATE_NAME, None)]);
+        table.partitions[0].last = u64::MAX;
+        let (first, last) = table.free_end(1 << 21);
+        assert!(first > last);
     }
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use podium_init::hardware;
 
 use crate::console::{chain, warn};
+use crate::hardware_wait;
 use crate::modules::{ModuleList, ModuleLoader};
 
 /// What `podium image iso` makes.
@@ -30,6 +31,7 @@ pub(crate) struct Medium {
 
 /// The first with this label. What it takes to mount it is loaded.
 pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let medium = hardware::drives().into_iter().find_map(|drive| {
         let file_system = format_of(&head(&drive.path)?, label)?;
         Some(Medium { device: drive.path.into(), file_system })
@@ -55,7 +57,7 @@ fn head(path: &str) -> Option<Vec<u8>> {
 
 fn format_of(head: &[u8], label: &str) -> Option<&'static str> {
     FORMATS.into_iter().find_map(|(name, mark_at, mark, label_at, length)| {
-        let found = head.get(label_at..label_at + length)?.trim_ascii_end();
+        let found = head.get(label_at..label_at.saturating_add(length))?.trim_ascii_end();
         let is_it = head.get(mark_at..)?.starts_with(mark);
         (is_it && found.eq_ignore_ascii_case(label.as_bytes())).then_some(name)
     })

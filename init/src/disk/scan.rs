@@ -10,6 +10,7 @@ use podium_init::hardware::{self, Drive};
 use super::decide::{Contents, Disk};
 use super::gpt::{ESP_TYPE, Ends, SECTOR, Table};
 use super::media;
+use crate::hardware_wait;
 
 /// How much of each end is looked at: partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and
 /// of the common file systems lie inside.
@@ -28,6 +29,7 @@ pub(crate) fn drives() -> Vec<(Drive, Disk)> {
 }
 
 fn disk(drive: &Drive) -> Option<Disk> {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let (path, sectors) = (drive.path.clone(), drive.bytes / SECTOR);
     let contents = if drive.sector_bytes() == Some(SECTOR) {
         contents(&path, sectors).unwrap_or_else(|error| {
@@ -42,14 +44,14 @@ fn disk(drive: &Drive) -> Option<Disk> {
 /// Nothing if it is a medium.
 fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
     let file = fs::File::open(path)?;
-    let bytes = sectors * SECTOR;
+    let bytes = sectors.saturating_mul(SECTOR);
     let length = END_BYTES.min(bytes);
     let read = |at: u64| -> io::Result<Vec<u8>> {
         let mut buffer = vec![0; usize::try_from(length).unwrap_or_default()];
         file.read_exact_at(&mut buffer, at)?;
         Ok(buffer)
     };
-    let (head, tail) = (read(0)?, read(bytes - length)?);
+    let (head, tail) = (read(0)?, read(bytes.saturating_sub(length))?);
     Ok((!media::is_one(&head)).then(|| classify(&head, &tail)))
 }
 
@@ -79,7 +81,12 @@ pub(crate) fn partition_device(disk: &str, number: u32) -> PathBuf {
 /// The size of a disk or a partition.
 pub(crate) fn bytes_of(device: &Path) -> u64 {
     let size = Path::new(BLOCK).join(device.file_name().unwrap_or_default()).join("size");
-    fs::read_to_string(size).unwrap_or_default().trim().parse::<u64>().unwrap_or_default() * SECTOR
+    fs::read_to_string(size)
+        .unwrap_or_default()
+        .trim()
+        .parse::<u64>()
+        .unwrap_or_default()
+        .saturating_mul(SECTOR)
 }
 
 /// A partition's own id, as the kernel shows it.

@@ -101,13 +101,17 @@ pub(crate) struct StatePartition {
 
 impl StatePartition {
     /// Finds STATE by the safety rule, and mounts it. It is made only for a config, which says where and how.
-    pub(crate) fn mount(&mut self, machine: Option<&Machine>, modules: &mut ModuleLoader) {
+    pub(crate) fn mount(
+        &mut self,
+        machine: Option<&Machine>,
+        named: Option<&str>,
+        modules: &mut ModuleLoader,
+    ) {
         if self.is_mounted() {
             return;
         }
         let now = drives();
         let first = self.drives.take().map_or_else(|| now.clone(), |(first, _)| first);
-        let named = machine.and_then(|machine| machine.state_disk.as_deref());
         let preference = DiskPreference { named, late: first != now };
         self.drives = Some((first, now));
         let disks = scan::disks();

@@ -11,6 +11,7 @@ use super::ext4::{self, PartitionContents};
 use super::gpt::{SECTOR, STORAGE_TYPE};
 use super::{scan, table};
 use crate::console::chain;
+use crate::hardware_wait;
 
 const FOLDER: &str = Storage::FOLDER;
 /// Has a file for each name that a disk has had. That disk may be late, and no empty one is to stand in for it.
@@ -19,6 +20,7 @@ const KNOWN: &str = "/var/lib/podium/machine/disks";
 /// Mounts one, after it is made if there is none; nothing happens if it is mounted. The folder is there only then, so that a volume
 /// of the type `Directory` does not fill STATE instead.
 pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let folder = Path::new(FOLDER).join(&storage.name);
     let device_of = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
     if device_of(&folder).is_some_and(|own| Some(own) != device_of(Path::new(FOLDER))) {
@@ -65,7 +67,8 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         .find(|(drive, _)| storage.disk.means(drive))
         .ok_or("no disk has this name, and no blank one of more than 1 GiB is meant")?;
     let new = table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
-    let start = new.partitions.first().map_or(0, |partition| partition.first * SECTOR);
+    let start =
+        new.partitions.first().map_or(0, |partition| partition.first.saturating_mul(SECTOR));
     table::zero(Path::new(&disk.path), start, scan::END_BYTES)
         .and_then(|()| table::write(&disk.path, &new, disk.sectors))
         .map_err(|error| format!("writing to {}: {error}", disk.path))?;

@@ -21,7 +21,7 @@ pub(crate) fn new(disk_sectors: u64, wanted: &[Wanted<'_>]) -> Table {
             kind: *kind,
             id: random_guid(),
             first,
-            last: sectors.map_or(end, |sectors| first + sectors - 1),
+            last: sectors.map_or(end, |sectors| first.saturating_add(sectors).saturating_sub(1)),
             attributes: 0,
             name: name.encode_utf16().collect(),
         });
@@ -34,7 +34,9 @@ pub(crate) fn write(path: &str, table: &Table, disk_sectors: u64) -> io::Result<
     let disk = File::options().read(true).write(true).open(path)?;
     for region in table.regions(disk_sectors) {
         match region {
-            Region::Write { sector, bytes } => disk.write_all_at(&bytes, sector * SECTOR)?,
+            Region::Write { sector, bytes } => {
+                disk.write_all_at(&bytes, sector.saturating_mul(SECTOR))?;
+            }
             Region::Sync => disk.sync_all()?,
         }
     }

@@ -128,7 +128,8 @@ pub(crate) fn open(
     let key = os_image::hex(&[secret.derive("data"), secret.derive("tweak")].concat());
     let table =
         format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display());
-    let sectors = (scan::bytes_of(device) / SECTOR).saturating_sub(OFFSET_SECTORS) / 8 * 8;
+    let sectors =
+        ((scan::bytes_of(device) / SECTOR).saturating_sub(OFFSET_SECTORS) / 8).saturating_mul(8);
     let target = Target { kind: "crypt".to_owned(), sectors, text: table };
     let mapped = control(modules)?.create("state", &target).map_err(VaultError::Map)?;
     Ok(format!("/dev/dm-{}", rustix::fs::minor(mapped)).into())

@@ -38,7 +38,7 @@ pub(crate) fn run() -> ExitCode {
     };
     done.map_or_else(
         |error| {
-            eprintln!("{}", chain(&error));
+            podium_init::stderr::write_last_line(&chain(&error));
             ExitCode::FAILURE
         },
         |()| ExitCode::SUCCESS,
@@ -53,15 +53,18 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     let sectors = scan::bytes_of(disk) / SECTOR;
     let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES / SECTOR));
     let new = table::new(sectors, &[esp, (STATE_TYPE, STATE_NAME, None)]);
-    let start = new.partitions.first().map_or(0, |esp| esp.first * SECTOR);
+    let start = new.partitions.first().map_or(0, |esp| esp.first.saturating_mul(SECTOR));
 
     table::blank(disk)?;
     for partition in &new.partitions {
-        table::zero(disk, partition.first * SECTOR, CLEARED_BYTES)?;
+        table::zero(disk, partition.first.saturating_mul(SECTOR), CLEARED_BYTES)?;
     }
     let file = File::options().write(true).open(disk)?;
     for (number, block) in blocks {
-        file.write_all_at(block, start + u64::from(number) * BLOCK_BYTES)?;
+        file.write_all_at(
+            block,
+            start.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES)),
+        )?;
     }
     let staged = Partition::open_inside(disk, start).and_then(|mut slots| {
         slots.stage(version, &image)?;

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use podium_init::hardware::matches;
 use serde::{Deserialize, Serialize};
 
+use crate::hardware_wait;
+
 /// A list of modules that are loaded by name, by when they are needed; the words of the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum ModuleList {
@@ -183,6 +185,7 @@ impl ModuleLoader {
     }
 
     fn insert(&self, module: &str) -> io::Result<()> {
+        let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let packed = self.folder.join(format!("{module}.ko.xz"));
         let (path, flags) = match packed.exists() {
             true => (packed, COMPRESSED),

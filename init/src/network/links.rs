@@ -72,7 +72,7 @@ impl LeaseWait {
     fn next(self, now: Duration, has_lease: bool) -> Self {
         match self {
             _ if has_lease => Self::Leased,
-            Self::Leased => Self::Until(now + LEASE_PATIENCE),
+            Self::Leased => Self::Until(now.saturating_add(LEASE_PATIENCE)),
             Self::Until(end) if now < end => self,
             Self::Until(_) | Self::Over => Self::Over,
         }
@@ -243,12 +243,12 @@ impl Links {
             routes: Vec::new(),
             fixed: false,
             advertised: Vec::new(),
-            lease_wait: LeaseWait::Until(now + LEASE_PATIENCE),
+            lease_wait: LeaseWait::Until(now.saturating_add(LEASE_PATIENCE)),
         });
         // A bond takes the address of its first port.
         (configured.link, configured.mac) = (link.clone(), mac);
         if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
-            configured.lease_wait = LeaseWait::Until(now + LEASE_PATIENCE);
+            configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_PATIENCE));
         }
         let (asks, fixed) = (configured.addressing.dhcp, configured.fix(&mut self.netlink));
         match (had_carrier, link.carrier) {

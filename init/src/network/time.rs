@@ -57,7 +57,7 @@ pub(super) fn follow(servers: &Receiver<Vec<String>>) {
             retry = RETRY_MIN;
         } else {
             wait = retry;
-            retry = (retry * 2).min(INTERVAL);
+            retry = retry.saturating_mul(2).min(INTERVAL);
         }
         wait = wait.min(burst.wait(booted_at()));
         last = Some(outcome);
@@ -76,7 +76,7 @@ impl Burst {
     fn wait(&mut self, booted_at: Duration) -> Duration {
         let has_jumped =
             std::mem::replace(&mut self.booted_at, booted_at).abs_diff(booted_at) > JUMP;
-        self.wait = if has_jumped { BURST } else { (self.wait * 2).min(INTERVAL) };
+        self.wait = if has_jumped { BURST } else { self.wait.saturating_mul(2).min(INTERVAL) };
         self.wait
     }
 }

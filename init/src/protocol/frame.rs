@@ -31,12 +31,12 @@ pub enum FrameError {
 /// [`FrameError::Encode`] and [`FrameError::TooLong`].
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, FrameError> {
     let body = postcard::to_allocvec(value).map_err(FrameError::Encode)?;
-    let length = body.len() + 1;
+    let length = body.len().saturating_add(1);
     let header = u32::try_from(length)
         .ok()
         .filter(|_| length <= MAX_FRAME_BYTES)
         .ok_or(FrameError::TooLong(length))?;
-    let mut frame = Vec::with_capacity(4 + length);
+    let mut frame = Vec::with_capacity(length.saturating_add(4));
     frame.extend_from_slice(&header.to_le_bytes());
     frame.push(VERSION);
     frame.extend_from_slice(&body);
@@ -73,7 +73,7 @@ impl Inbox {
             Some((&other, _)) => return Err(FrameError::Version(other)),
             None => return Err(FrameError::Decode(postcard::Error::DeserializeUnexpectedEnd)),
         };
-        self.bytes.drain(..4 + length);
+        self.bytes.drain(..length.saturating_add(4));
         Ok(Some(value))
     }
 }

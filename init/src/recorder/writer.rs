@@ -48,7 +48,10 @@ impl Writer {
         let file = append(&folder, part)?;
         // Behind the last whole line there is what a cut has left.
         let written = fs::read(folder.join(part.name()))?;
-        let bytes = written.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at as u64 + 1);
+        let bytes = written
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |at| (at as u64).saturating_add(1));
         file.set_len(bytes)?;
         Ok(Self { folder, part, file, bytes, until })
     }
@@ -65,7 +68,7 @@ impl Writer {
     pub fn line(&mut self, line: &Line) -> io::Result<()> {
         let text = format!("{line}\n");
         let bytes = text.len() as u64;
-        if self.bytes + bytes > self.part.room_bytes() {
+        if self.bytes.saturating_add(bytes) > self.part.room_bytes() {
             let next = self.part.next();
             self.file = append(&self.folder, next)?;
             self.part = next;
@@ -77,7 +80,7 @@ impl Writer {
             let _ = self.file.set_len(self.bytes);
             return Err(error);
         }
-        self.bytes += bytes;
+        self.bytes = self.bytes.saturating_add(bytes);
         self.until = Some(line.at);
         Ok(())
     }

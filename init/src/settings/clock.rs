@@ -22,8 +22,11 @@ pub(crate) fn correct(
     built: Duration,
 ) -> Option<ClockStatus> {
     let offset = Duration::from_millis(offset_milliseconds.unsigned_abs());
-    let wanted =
-        if offset_milliseconds < 0 { now().saturating_sub(offset) } else { now() + offset };
+    let wanted = if offset_milliseconds < 0 {
+        now().saturating_sub(offset)
+    } else {
+        now().saturating_add(offset)
+    };
     if wanted < built {
         return None;
     }

@@ -20,6 +20,8 @@ const SYSCTLS: &[Sysctl] = &[
     Sysctl("kernel/pid_max", "4194304"),
     Sysctl("kernel/keys/root_maxkeys", "1000000"),
     Sysctl("kernel/keys/root_maxbytes", "25000000"),
+    // Open files are charged to cgroups. With a global limit, one pod could exhaust it for all.
+    Sysctl("fs/file-max", "9223372036854775807"),
     // Pods reserve more than they use, and are limited by their cgroups.
     Sysctl("vm/overcommit_memory", "1"),
     Sysctl("vm/panic_on_oom", "0"),
@@ -57,7 +59,7 @@ pub(crate) fn apply() -> Applied {
         .filter(|Sysctl(name, value)| fs::write(Path::new(FOLDER).join(name), value).is_err())
         .map(|Sysctl(name, _)| *name)
         .collect();
-    Applied { set: SYSCTLS.len() - missing.len(), missing }
+    Applied { set: SYSCTLS.len().saturating_sub(missing.len()), missing }
 }
 
 /// Whether this kernel has a parameter, by its file.

@@ -1,7 +1,6 @@
 //! The end of the file systems. Those of this machine's disks take as long as they take; no server is waited for beyond a limit.
 //!
-//! A call that waits for a server which is gone cannot be interrupted, so it is made by a thread that is left behind. These are
-//! the only threads that PID 1 ever has, in its last seconds.
+//! A call that waits for a server which is gone cannot be interrupted, so it is made by a thread that is left behind.
 
 use std::fs;
 use std::sync::mpsc;

@@ -87,7 +87,7 @@ impl Partition {
 
     /// The largest image for which there is room beside all others.
     pub fn free_bytes(&self) -> u64 {
-        self.volume.free().len() as u64 * self.volume.cluster_bytes()
+        (self.volume.free().len() as u64).saturating_mul(self.volume.cluster_bytes())
     }
 
     /// An image's bytes.
@@ -123,7 +123,10 @@ impl Partition {
     pub fn replace_loader(&mut self, loader: &[u8]) -> Result<bool, SlotsError> {
         let (folder, name) = self.volume.file(LOADER).ok_or(SlotsError::NoLoader)?;
         let mut known = Vec::new();
-        let known_bytes = self.reader(&name)?.take(loader.len() as u64 + 1).read_to_end(&mut known);
+        let known_bytes = self
+            .reader(&name)?
+            .take((loader.len() as u64).saturating_add(1))
+            .read_to_end(&mut known);
         // One that cannot be read is to be written again.
         if known_bytes.is_ok() && known == loader {
             return Ok(false);
@@ -149,10 +152,11 @@ impl Partition {
         let file = self.disk.file.try_clone().map_err(SlotsError::Open)?;
         let cluster_bytes = self.volume.cluster_bytes();
         let clusters = self.volume.chain(name.first).0.into_iter().rev();
-        let places = clusters.map(|cluster| self.volume.sector_of(cluster) * SECTOR_BYTES);
+        let places =
+            clusters.map(|cluster| self.volume.sector_of(cluster).saturating_mul(SECTOR_BYTES));
         Ok(Reader {
             disk: Window { file, start: self.disk.start },
-            left: places.map(|at| at..at + cluster_bytes).collect(),
+            left: places.map(|at| at..at.saturating_add(cluster_bytes)).collect(),
             bytes: name.bytes.into(),
         })
     }
@@ -162,18 +166,20 @@ impl Partition {
         for step in steps {
             match step {
                 Step::Write { sector, bytes } => {
-                    self.disk.write(sector * SECTOR_BYTES, &bytes).map_err(SlotsError::Write)?;
+                    self.disk
+                        .write(sector.saturating_mul(SECTOR_BYTES), &bytes)
+                        .map_err(SlotsError::Write)?;
                 }
                 Step::Copy { sector, from } => {
-                    for (at, piece) in pieces(sector * SECTOR_BYTES, from) {
+                    for (at, piece) in pieces(sector.saturating_mul(SECTOR_BYTES), from) {
                         let bytes = read(image, piece).map_err(SlotsError::Image)?;
                         self.disk.write(at, &bytes).map_err(SlotsError::Write)?;
                     }
                 }
                 Step::Sync => self.disk.sync().map_err(SlotsError::Write)?,
                 Step::Compare { sector, from } => {
-                    for (at, piece) in pieces(sector * SECTOR_BYTES, from) {
-                        let there = at..at + (piece.end - piece.start);
+                    for (at, piece) in pieces(sector.saturating_mul(SECTOR_BYTES), from) {
+                        let there = at..at.saturating_add(piece.end.saturating_sub(piece.start));
                         let wanted = read(image, piece).map_err(SlotsError::Image)?;
                         if read(&self.disk, there).map_err(Damaged::Read)? != wanted {
                             return Err(SlotsError::Differs(sector));
@@ -192,11 +198,17 @@ impl Partition {
 fn pieces(at: u64, from: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
     let Range { start, end } = from;
     let starts = (start..end).step_by(PIECE_BYTES);
-    starts.map(move |piece| (at + piece - start, piece..end.min(piece + PIECE_BYTES as u64)))
+    starts.map(move |piece| {
+        (
+            at.saturating_add(piece).saturating_sub(start),
+            piece..end.min(piece.saturating_add(PIECE_BYTES as u64)),
+        )
+    })
 }
 
 fn read(from: &dyn ReadAt, range: Range<u64>) -> io::Result<Vec<u8>> {
-    let length = usize::try_from(range.end - range.start).map_err(io::Error::other)?;
+    let length =
+        usize::try_from(range.end.saturating_sub(range.start)).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];
     from.read_at(range.start, &mut bytes)?;
     Ok(bytes)
@@ -211,7 +223,7 @@ struct Window {
 
 impl Window {
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, self.start + at)
+        self.file.write_all_at(bytes, self.start.saturating_add(at))
     }
 
     /// What is read afterwards comes from the disk, and not from memory.
@@ -223,7 +235,7 @@ impl Window {
 
 impl ReadAt for Window {
     fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(buffer, self.start + at)
+        self.file.read_exact_at(buffer, self.start.saturating_add(at))
     }
 }
 
@@ -239,12 +251,12 @@ struct Reader {
 impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(piece) = self.left.last_mut() else { return Ok(0) };
-        let length = (piece.end - piece.start).min(self.bytes).min(buffer.len() as u64);
+        let length = piece.end.saturating_sub(piece.start).min(self.bytes).min(buffer.len() as u64);
         let wanted = buffer.get_mut(..usize::try_from(length).unwrap_or_default());
         let wanted = wanted.unwrap_or_default();
         self.disk.read_at(piece.start, wanted)?;
-        piece.start += length;
-        self.bytes -= length;
+        piece.start = piece.start.saturating_add(length);
+        self.bytes = self.bytes.saturating_sub(length);
         if piece.is_empty() {
             self.left.pop();
         }

@@ -74,7 +74,7 @@ pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
         };
         found.push(Name {
             text,
-            entries: from..index + 1,
+            entries: from..index.saturating_add(1),
             alias,
             kind,
             first: long(entry, 20, 26),
@@ -127,8 +127,8 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
     let mut entries = Vec::new();
     for (index, part) in parts.enumerate().rev() {
         let mut entry = [0; 32];
-        let last = if index + 1 == count { LAST } else { 0 };
-        let order = u8::try_from(index + 1).unwrap_or(LONG_ENTRIES_MAX) | last;
+        let last = if index.saturating_add(1) == count { LAST } else { 0 };
+        let order = u8::try_from(index.saturating_add(1)).unwrap_or(LONG_ENTRIES_MAX) | last;
         put(&mut entry, 0, &[order]);
         put(&mut entry, 11, &[LONG]);
         put(&mut entry, 13, &[sum]);
@@ -179,7 +179,7 @@ fn byte(entry: &Entry, at: usize) -> u8 {
 }
 
 fn short(entry: &Entry, at: usize) -> u16 {
-    u16::from_le_bytes([byte(entry, at), byte(entry, at + 1)])
+    u16::from_le_bytes([byte(entry, at), byte(entry, at.saturating_add(1))])
 }
 
 /// A number whose halves are at these places.

@@ -127,12 +127,12 @@ struct Stored {
 /// Writes a file where nothing is, and looks whether it is there.
 fn store(volume: &Volume, bytes: u64) -> Result<Stored, NoRoom> {
     let free = volume.free();
-    let free_bytes = free.len() as u64 * volume.cluster_bytes();
+    let free_bytes = (free.len() as u64).saturating_mul(volume.cluster_bytes());
     let no_room = NoRoom::File { bytes, free: free_bytes };
     let count = usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_room)?;
     // In one piece if there is one: firmware reads that at once.
     let is_one_piece = |piece: &&[u32]| match piece {
-        [first, .., last] => (last - first) as usize + 1 == count,
+        [first, .., last] => (last.saturating_sub(*first) as usize).saturating_add(1) == count,
         [_] | [] => true,
     };
     let piece = free.windows(count.max(1)).find(is_one_piece);
@@ -145,9 +145,11 @@ fn store(volume: &Volume, bytes: u64) -> Result<Stored, NoRoom> {
     let following = clusters.iter().skip(1).copied().map(Some).chain([None]);
     clusters.iter().zip(following).for_each(|(cluster, next)| link(&mut links, *cluster, next));
     let mut places = Vec::new();
-    let mut at = 0;
-    for piece in clusters.chunk_by(|one, other| one + 1 == *other) {
-        let end = (at + piece.len() as u64 * volume.cluster_bytes()).min(bytes);
+    let mut at = 0_u64;
+    for piece in clusters.chunk_by(|one, other| one.saturating_add(1) == *other) {
+        let end = at
+            .saturating_add((piece.len() as u64).saturating_mul(volume.cluster_bytes()))
+            .min(bytes);
         places.extend(piece.first().map(|first| (volume.sector_of(*first), at..end)));
         at = end;
     }
@@ -226,7 +228,7 @@ impl<'a> Draft<'a> {
         let (volume, clusters) = (self.volume, &self.folder.clusters);
         let places = clusters.iter().flat_map(|cluster| {
             let first = volume.sector_of(*cluster);
-            first..first + volume.sectors_per_cluster
+            first..first.saturating_add(volume.sectors_per_cluster)
         });
         let (old, new) =
             (self.entries.chunks(ENTRIES_PER_SECTOR), entries.chunks(ENTRIES_PER_SECTOR));
@@ -261,7 +263,7 @@ impl<'a> Draft<'a> {
                 .ok_or(NoRoom::Name)?;
             // Nothing before it may say that there is no more.
             let mut entries = self.entries.clone();
-            let before = sector_of(at) * ENTRIES_PER_SECTOR;
+            let before = sector_of(at).saturating_mul(ENTRIES_PER_SECTOR);
             entries.iter_mut().take(before).filter(|entry| is_end(entry)).for_each(free);
             self.save(entries.clone());
             entries.iter_mut().take(at).filter(|entry| is_end(entry)).for_each(free);
@@ -298,9 +300,9 @@ impl<'a> Draft<'a> {
 fn place(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<usize> {
     let stays = |name: &&Name| !old.contains(name) || sector_of(name.head()) != sector;
     let is_taken = |at: usize| names.iter().filter(stays).any(|name| name.entries.contains(&at));
-    let from = sector * ENTRIES_PER_SECTOR;
-    let last = (from + ENTRIES_PER_SECTOR).checked_sub(count)?;
-    (from..=last).find(|at| !(*at..*at + count).any(is_taken))
+    let from = sector.saturating_mul(ENTRIES_PER_SECTOR);
+    let last = from.saturating_add(ENTRIES_PER_SECTOR).checked_sub(count)?;
+    (from..=last).find(|at| !(*at..at.saturating_add(count)).any(is_taken))
 }
 
 /// Frees those entries of a name that are in one sector with the last, which makes it a name.

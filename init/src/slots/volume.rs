@@ -129,9 +129,10 @@ impl Volume {
         let (per_cluster, reserved, copies) = (byte(13), short(14), byte(16));
         let (sectors, table_sectors) = (long(32), long(36));
         let is_fat32 = short(510) == 0xAA55 && short(11) == SECTOR_BYTES && short(22) == 0;
-        let clusters_at = reserved + copies * table_sectors;
+        let clusters_at = reserved.saturating_add(copies.saturating_mul(table_sectors));
         let clusters = sectors.saturating_sub(clusters_at).checked_div(per_cluster).unwrap_or(0);
-        let table_is_whole = clusters + 2 <= table_sectors * LINKS_PER_SECTOR as u64;
+        let table_is_whole =
+            clusters.saturating_add(2) <= table_sectors.saturating_mul(LINKS_PER_SECTOR as u64);
         if !is_fat32
             || reserved == 0
             || !(1..=2).contains(&copies)
@@ -149,11 +150,13 @@ impl Volume {
         let root = u32::try_from(long(44)).unwrap_or_default();
         let volume = Self {
             sectors_per_cluster: per_cluster,
-            tables: (0..copies).map(|copy| reserved + copy * table_sectors).collect(),
+            tables: (0..copies)
+                .map(|copy| reserved.saturating_add(copy.saturating_mul(table_sectors)))
+                .collect(),
             clusters_at,
             information: is_information.then_some((short(48), information)),
             links: links.collect(),
-            used: vec![false; usize::try_from(clusters + 2).unwrap_or_default()],
+            used: vec![false; usize::try_from(clusters.saturating_add(2)).unwrap_or_default()],
             folders: Vec::new(),
         };
         Ok((volume, root))
@@ -204,11 +207,13 @@ impl Volume {
     }
 
     pub(super) fn cluster_bytes(&self) -> u64 {
-        self.sectors_per_cluster * SECTOR_BYTES
+        self.sectors_per_cluster.saturating_mul(SECTOR_BYTES)
     }
 
     pub(super) fn sector_of(&self, cluster: u32) -> u64 {
-        self.clusters_at + u64::from(cluster.saturating_sub(2)) * self.sectors_per_cluster
+        self.clusters_at.saturating_add(
+            u64::from(cluster.saturating_sub(2)).saturating_mul(self.sectors_per_cluster),
+        )
     }
 
     /// A folder by its path, in which case does not matter.
@@ -230,7 +235,9 @@ impl Volume {
         let Some(folder) = self.folder(FOLDER) else { return Vec::new() };
         slots(&directory::names(&folder.entries), |name| {
             let (clusters, whole) = self.chain(name.first);
-            whole && clusters.len() as u64 * self.cluster_bytes() >= u64::from(name.bytes)
+            whole
+                && (clusters.len() as u64).saturating_mul(self.cluster_bytes())
+                    >= u64::from(name.bytes)
         })
     }
 }
@@ -273,9 +280,10 @@ fn read_sectors(disk: &dyn ReadAt, from: u64, count: u64) -> Result<Vec<u8>, Dam
     let end = from.saturating_add(count);
     // Piece by piece, so that a number that is wrong costs no memory.
     for first in (from..end).step_by(PIECE_SECTORS) {
-        let sectors = (end - first).min(PIECE_SECTORS as u64);
-        let mut piece = vec![0; usize::try_from(sectors * SECTOR_BYTES).unwrap_or_default()];
-        disk.read_at(first * SECTOR_BYTES, &mut piece).map_err(Damaged::Read)?;
+        let sectors = end.saturating_sub(first).min(PIECE_SECTORS as u64);
+        let mut piece =
+            vec![0; usize::try_from(sectors.saturating_mul(SECTOR_BYTES)).unwrap_or_default()];
+        disk.read_at(first.saturating_mul(SECTOR_BYTES), &mut piece).map_err(Damaged::Read)?;
         bytes.extend_from_slice(&piece);
     }
     Ok(bytes)

@@ -6,20 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::Checker;
-use crate::config::{DriveMatch, Encryption, Install, Machine, Proxy, Storage, Taint, document};
-use crate::hardware::DriveKind;
+use crate::config::{Encryption, Install, Machine, Proxy, Storage, Taint, document};
 use crate::sealing;
 
 /// A partition's name has no more.
 const STORAGE_NAME_MAX: usize = 36;
-const UNITS: [(&str, u64); 6] = [
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-];
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// Of Kubernetes' own labels, those that a node may give itself (`NodeRestriction`) and has not got already.
 const OWN_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
@@ -59,8 +50,8 @@ impl Checker<'_> {
         for (number, server) in time_servers.iter().enumerate() {
             self.host(&format!("{at}.time.servers[{number}]"), server);
         }
-        if machine.certificates.as_ref().is_some_and(|it| !it.contains("-----BEGIN CERTIFICATE-")) {
-            self.problem(format!("{at}.certificates"), "holds no PEM certificate");
+        if let Some(pem) = &machine.certificates {
+            self.certificates(&format!("{at}.certificates"), pem);
         }
         self.node_labels(&format!("{at}.labels"), &machine.labels);
         Machine {
@@ -117,11 +108,14 @@ impl Checker<'_> {
             self.problem(at, format!("must be a disk as /dev/vda, found {disk:?}"));
         } else if installs {
             self.problem(at, "must be left out: STATE is on the disk of `install`");
+        } else {
+            self.device_path(at, disk);
         }
     }
 
     fn encryption(&mut self, at: &str, encryption: &document::Encryption) -> Encryption {
-        let key = STANDARD.decode(&encryption.recovery_key).ok().and_then(|it| it.try_into().ok());
+        let text = self.without_whitespace(&encryption.recovery_key);
+        let key = STANDARD.decode(text).ok().and_then(|it| it.try_into().ok());
         let key = key.filter(|key| !sealing::is_weak(*key));
         if key.is_none() {
             let reason = "is not what `podium machine recovery-key` prints";
@@ -143,36 +137,6 @@ impl Checker<'_> {
             Storage { name, disk, volumes: volumes.unwrap_or_default() }
         };
         disks.into_iter().enumerate().map(check).collect()
-    }
-
-    fn drives(&mut self, at: &str, disk: document::Disk) -> DriveMatch {
-        let kind = disk.kind.and_then(|kind| match kind.as_str() {
-            "hdd" => Some(DriveKind::Hdd),
-            "ssd" => Some(DriveKind::Ssd),
-            "nvme" => Some(DriveKind::Nvme),
-            _ => {
-                let reason = format!("must be hdd, ssd or nvme, found {kind:?}");
-                self.problem(format!("{at}.kind"), reason);
-                None
-            }
-        });
-        let bytes_min = disk.min_size.and_then(|size| self.size(&format!("{at}.minSize"), &size));
-        let bytes_max = disk.max_size.and_then(|size| self.size(&format!("{at}.maxSize"), &size));
-        let document::Disk { path, model, serial, .. } = disk;
-        DriveMatch { path, model, serial, kind, bytes_min, bytes_max }
-    }
-
-    fn size(&mut self, at: &str, text: &str) -> Option<u64> {
-        let bytes = UNITS.iter().find_map(|(unit, bytes)| {
-            text.strip_suffix(unit)?.trim().parse::<u64>().ok()?.checked_mul(*bytes)
-        });
-        if bytes.is_none() {
-            self.problem(
-                at,
-                format!("must be a whole number and a unit, as 200GB or 1TiB, found {text:?}"),
-            );
-        }
-        bytes
     }
 
     /// As sysctl(8) has it, a `/` in a name stands for a dot in a file's: `net.ipv4.conf.bond0/20.rp_filter`.

@@ -1,7 +1,6 @@
 //! The checks of `machine.network:`. `at` is the path of what is checked.
 
 use std::net::IpAddr;
-use std::str::FromStr;
 
 use podium_link::netlink::BondMode;
 use podium_link::routes::StaticRoute;
@@ -32,7 +31,10 @@ impl Checker<'_> {
         if !links.is_empty() && !links.iter().any(is_addressed) && self.problems.is_empty() {
             self.problem(format!("{at}.links"), "none has dhcp: true or addresses");
         }
-        Network { links, nameservers: self.all(&format!("{at}.nameservers"), &network.nameservers) }
+        Network {
+            links,
+            nameservers: self.all(&format!("{at}.nameservers"), &network.nameservers, Self::parsed),
+        }
     }
 
     /// The one link with a fixed address, if there is one.
@@ -48,7 +50,7 @@ impl Checker<'_> {
         if network.address.is_none() && (network.gateway.is_some() || network.link.is_some()) {
             self.problem(at, "link and gateway belong to a fixed address");
         }
-        let address = self.parsed(&format!("{at}.address"), network.address.as_ref()?);
+        let address = self.own_address(&format!("{at}.address"), network.address.as_ref()?);
         let addressing = Addressing {
             addresses: address.into_iter().collect(),
             routes: self.gateway(at, network.gateway.as_deref()).into_iter().collect(),
@@ -71,7 +73,7 @@ impl Checker<'_> {
         }
         let addressing = self.addressing(at, &link);
         let kind = match (link.port, link.bond, link.vlan) {
-            (Some(port), None, None) => LinkKind::Port(port_match(port)),
+            (Some(port), None, None) => LinkKind::Port(self.port(&format!("{at}.match"), port)),
             (None, Some(bond), None) => self.bond(&format!("{at}.bond"), bond),
             (None, None, Some(vlan)) => self.vlan(&format!("{at}.vlan"), &vlan, before),
             _ => {
@@ -97,7 +99,8 @@ impl Checker<'_> {
         if bond.links.is_empty() {
             self.problem(format!("{at}.links"), "is empty: a bond needs a port");
         }
-        LinkKind::Bond { mode, ports: bond.links.into_iter().map(port_match).collect() }
+        let port = |(number, port)| self.port(&format!("{at}.links[{number}]"), port);
+        LinkKind::Bond { mode, ports: bond.links.into_iter().enumerate().map(port).collect() }
     }
 
     fn vlan(&mut self, at: &str, vlan: &document::Vlan, before: &[Link]) -> LinkKind {
@@ -112,7 +115,7 @@ impl Checker<'_> {
     }
 
     fn addressing(&mut self, at: &str, link: &document::Link) -> Addressing {
-        let addresses = self.all(&format!("{at}.addresses"), &link.addresses);
+        let addresses = self.all(&format!("{at}.addresses"), &link.addresses, Self::own_address);
         let mut routes: Vec<_> = self.gateway(at, link.gateway.as_deref()).into_iter().collect();
         for (number, route) in link.routes.iter().enumerate() {
             routes.extend(self.route(&format!("{at}.routes[{number}]"), route));
@@ -125,12 +128,12 @@ impl Checker<'_> {
     }
 
     fn gateway(&mut self, at: &str, gateway: Option<&str>) -> Option<StaticRoute> {
-        self.parsed(&format!("{at}.gateway"), gateway?).map(StaticRoute::default_through)
+        self.router(&format!("{at}.gateway"), gateway?).map(StaticRoute::default_through)
     }
 
     fn route(&mut self, at: &str, route: &document::Route) -> Option<StaticRoute> {
         let router: Option<IpAddr> =
-            route.via.as_ref().and_then(|via| self.parsed(&format!("{at}.via"), via));
+            route.via.as_ref().and_then(|via| self.router(&format!("{at}.via"), via));
         let destination: Cidr = self.parsed(&format!("{at}.to"), &route.to)?;
         if router.is_some_and(|router| router.is_ipv4() != destination.address.is_ipv4()) {
             self.problem(at, "has IPv4 on one side and IPv6 on the other");
@@ -138,14 +141,33 @@ impl Checker<'_> {
         Some(StaticRoute { destination, router })
     }
 
-    fn all<T: FromStr<Err: std::fmt::Display>>(&mut self, at: &str, texts: &[String]) -> Vec<T> {
+    /// An address of this machine, with its prefix length.
+    fn own_address(&mut self, at: &str, text: &str) -> Option<Cidr> {
+        let cidr: Cidr = self.parsed(at, text)?;
+        // In a /31 or /32 every address is a host's (RFC 3021).
+        let is_network =
+            cidr.address.is_ipv4() && cidr.prefix_length < 31 && cidr.network() == cidr;
+        if is_network || cidr.address.is_unspecified() || cidr.address.is_multicast() {
+            let reason = format!("must be a host address such as 192.0.2.10/24, found {cidr}");
+            self.problem_if_new(at, reason);
+        }
+        self.outside_cluster_ranges(at, cidr.address);
+        Some(cidr)
+    }
+
+    fn router(&mut self, at: &str, text: &str) -> Option<IpAddr> {
+        self.parsed(at, text).inspect(|address| self.outside_cluster_ranges(at, *address))
+    }
+
+    fn all<T>(
+        &mut self,
+        at: &str,
+        texts: &[String],
+        check: fn(&mut Self, &str, &str) -> Option<T>,
+    ) -> Vec<T> {
         let numbered = texts.iter().enumerate();
         numbered
-            .filter_map(|(number, text)| self.parsed(&format!("{at}[{number}]"), text))
+            .filter_map(|(number, text)| check(self, &format!("{at}[{number}]"), text))
             .collect()
     }
-}
-
-fn port_match(document::Port { name, mac, driver, pci }: document::Port) -> PortMatch {
-    PortMatch { name, mac: mac.map(|mac| mac.to_lowercase()), driver, pci }
 }

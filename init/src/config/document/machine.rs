@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Network;
 
@@ -55,6 +55,7 @@ pub struct Machine {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Install {
     /// Which disks may be taken; the smallest blank one of them is.
+    #[serde(deserialize_with = "null_as_no_disk")]
     pub disk: Disk,
     /// Take the disk although it holds data. It must be the only one that is meant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,23 +71,34 @@ pub struct Install {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Disk {
     /// As `/dev/sda` or `/dev/nvme*`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// As `Samsung SSD*`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
     /// As on its sticker; `*` may stand for any letters.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
     /// `hdd`, `ssd` or `nvme`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// As `200GB` or `1TiB`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub min_size: Option<String>,
     /// As `200GB` or `1TiB`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Option::is_none")]
     pub max_size: Option<String>,
+}
+
+/// Keeps `serial:` without a value distinct from an absent `serial`, which matches every disk.
+fn null_as_empty<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(Option::deserialize(value)?.unwrap_or_default()))
+}
+
+/// Keeps `disk:` without a value distinct from `disk: {}`, which matches every disk.
+fn null_as_no_disk<'de, D: Deserializer<'de>>(value: D) -> Result<Disk, D::Error> {
+    let none = || Disk { path: Some(String::new()), ..Disk::default() };
+    Ok(Option::deserialize(value)?.unwrap_or_else(none))
 }
 
 /// `machine.state:`
@@ -122,6 +134,7 @@ pub struct Storage {
     /// A DNS label of at most 36 letters: the disk is mounted as `/var/mnt/<name>`.
     pub name: String,
     /// Which blank disks may be taken for it.
+    #[serde(deserialize_with = "null_as_no_disk")]
     pub disk: Disk,
     /// New volumes of the class `local` lie here, and no longer on STATE.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,11 +5,11 @@ use crate::config::{MachineConfig, change, decode, document};
 use crate::hardware::{Drive, DriveKind, Port};
 
 /// The example's cluster, and this behind it.
-fn with(rest: &str) -> String {
+pub(super) fn with(rest: &str) -> String {
     format!("{}{rest}\n", GOOD.split("machine:").next().expect("a cluster"))
 }
 
-fn config(rest: &str) -> MachineConfig {
+pub(super) fn config(rest: &str) -> MachineConfig {
     decode(&with(rest)).expect("a good document")
 }
 

@@ -1,0 +1,136 @@
+//! The YAML layer of the machine config: text encodings, document markers, and parser errors in a user's terms.
+
+use serde_saphyr::MessageFormatter as _;
+use serde_saphyr::{Error, UserMessageFormatter};
+
+use super::document::Document;
+use super::outline::{Outline, child};
+use super::{BYTES_MAX, Problem};
+
+/// Example values for mappings that users tend to write as a string or a list, by the end of their path.
+const EXAMPLES: [(&str, &str); 17] = [
+    ("disk", "disk: {path: /dev/sda}"),
+    ("install", "install: {disk: {path: /dev/sda}}"),
+    ("state", "state: {disk: /dev/vda}"),
+    ("encryption", "encryption: {recoveryKey: KEY}"),
+    ("disks", "- {name: data, disk: {path: /dev/sdb}}"),
+    ("network", "network: {dhcp: true}"),
+    ("match", "match: {name: eth0}"),
+    ("bond.links", "- {name: eth0}"),
+    ("vlan", "vlan: {id: 20, link: bond0}"),
+    ("routes", "- {to: 10.8.0.0/16, via: 192.0.2.1}"),
+    ("time", "time: {servers: [pool.ntp.org]}"),
+    ("proxy", "proxy: {url: http://proxy.example:3128}"),
+    ("labels", "labels: {rack: a1}"),
+    ("sysctls", "sysctls: {vm.swappiness: 10}"),
+    ("taints", "- {key: dedicated, value: db, effect: NoSchedule}"),
+    ("registries", "- {host: docker.io, mirrors: [{url: https://mirror.example}]}"),
+    ("mirrors", "- {url: https://mirror.example}"),
+];
+
+/// The text of a config file: UTF-8, or UTF-16 as Windows PowerShell writes it (detected as in YAML 1.2, section 5.2).
+///
+/// # Errors
+/// The file is too large, or has another encoding.
+pub fn text_from_bytes(bytes: &[u8]) -> Result<String, Problem> {
+    if bytes.len() > BYTES_MAX {
+        return Err(whole_file(None, &format!("is larger than {BYTES_MAX} bytes")));
+    }
+    let invalid = |line| whole_file(line, "is not UTF-8 or UTF-16 text; save it as UTF-8");
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+        text.ok().filter(|it| rest.is_empty() && !it.contains('\0')).ok_or_else(|| invalid(None))
+    };
+    match bytes {
+        [0xff, 0xfe, text @ ..] | text @ [_, 0, ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] | text @ [0, _, ..] => utf16(text, u16::from_be_bytes),
+        _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+            let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
+            invalid(valid.split(|byte| *byte == b'\n').count().try_into().ok())
+        }),
+    }
+}
+
+/// Deserializes the file's one document; empty documents around it are ignored.
+pub(super) fn parse(yaml: &str, outline: &Outline) -> Result<Document, Problem> {
+    if let Ok(document) = serde_saphyr::from_str(yaml) {
+        return Ok(document);
+    }
+    let several = |line| {
+        whole_file(
+            line,
+            "is followed by a second YAML document; a file holds one config, and Kubernetes objects belong in cluster.manifests",
+        )
+    };
+    if let Some(line) = outline.document_lines().nth(1) {
+        return Err(several(Some(line)));
+    }
+    let mut documents: Vec<Document> =
+        serde_saphyr::from_multiple(yaml).map_err(|error| problem(&error, outline))?;
+    let document = documents.pop().ok_or_else(|| whole_file(None, "is empty"))?;
+    if documents.is_empty() { Ok(document) } else { Err(several(None)) }
+}
+
+/// Translates a deserializer error into field, line and reason.
+pub(super) fn problem(error: &Error, outline: &Outline) -> Problem {
+    let error = error.without_snippet();
+    let at = error.location().map_or([0, 0], |it| [it.line(), it.column()]);
+    let at: (u32, u32) = at.map(|it| u32::try_from(it).unwrap_or(u32::MAX)).into();
+    let line = Some(at.0).filter(|line| *line > 0);
+    let (value, mapping) = (outline.value_at(at), outline.mapping_at(at));
+    let nearest = outline.field_at(at).to_owned();
+    let (field, reason) = match error {
+        Error::AliasError { error, .. } => return problem(error, outline),
+        Error::SerdeMissingField { field, .. } => {
+            let line = outline.line_of(mapping).or(line);
+            return Problem { field: child(mapping, field), line, reason: "is missing".into() };
+        }
+        Error::SerdeUnknownField { field, expected, .. } => {
+            (child(mapping, field), format!("unknown key; known here: {}", expected.join(", ")))
+        }
+        Error::DuplicateMappingKey { .. } => (nearest, "is set twice; remove one".into()),
+        Error::NullIntoString { .. } => (value.into(), "has no value".into()),
+        Error::Unexpected { expected, .. } => {
+            // An unindented list has the position of its first item.
+            let is_mapping = |field: &&str| example(field).is_some_and(|it| !it.starts_with('-'));
+            let value = value.strip_suffix("[0]").filter(is_mapping).unwrap_or(value);
+            (value.into(), expected_shape(expected, value))
+        }
+        Error::InvalidScalar { ty, .. } => (value.into(), expected_shape(ty, value)),
+        Error::UnknownAnchor { .. } => {
+            (nearest, "refers to an undefined YAML anchor; quote a value that starts with *".into())
+        }
+        Error::Budget { .. }
+        | Error::AliasReplayLimitExceeded { .. }
+        | Error::AliasExpansionLimitExceeded { .. } => {
+            (nearest, "has too many values, aliases or levels of nesting".into())
+        }
+        Error::ExternalMessage { .. } | Error::Eof { .. } => {
+            (nearest, format!("invalid YAML: {}", UserMessageFormatter.format_message(error)))
+        }
+        // The library's other messages are written for programmers.
+        _ => (nearest, "has an unsupported YAML tag or type; quote the value if it is text".into()),
+    };
+    Problem { field, line, reason }
+}
+
+fn example(field: &str) -> Option<&'static str> {
+    let path = field.trim_end_matches(|c: char| c.is_ascii_digit() || "[]".contains(c));
+    EXAMPLES.iter().find(|(end, _)| path.ends_with(end)).map(|(_, example)| *example)
+}
+
+fn expected_shape(expected: &str, field: &str) -> String {
+    let example = |default| example(field).unwrap_or(default);
+    match expected {
+        "mapping start" => format!("must be a mapping, as in `{}`", example("key: value")),
+        "sequence start" => format!("must be a list, as in `{}`", example("[first, second]")),
+        "boolean" => "must be true or false".into(),
+        "u16" | "u32" => "must be a whole number in the field's range, without a unit".into(),
+        _ => "must be a single value, not a list or a mapping; quote text that contains brackets or `: `, and start multi-line text with `|`".into(),
+    }
+}
+
+fn whole_file(line: Option<u32>, reason: &str) -> Problem {
+    Problem { field: String::new(), line, reason: reason.to_owned() }
+}
