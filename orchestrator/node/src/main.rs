@@ -88,6 +88,7 @@ use std::process::ExitCode;
 
 use podium_init::log_filter::{ENVIRONMENT_VARIABLE, KERNEL_PARAMETER};
 use podium_init::recorder::kmsg::Voice;
+use podium_init::stderr;
 use podium_uplink::{directory, follow, heartbeat, voters, withdrawal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
@@ -114,6 +115,7 @@ const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
 static KERNEL_LOG: Voice = Voice::new("node");
 
 fn main() -> ExitCode {
+    stderr::abort_on_panic();
     if std::env::args().nth(1).as_deref() == Some(podium_cel::ROLE) {
         return podium_cel::serve();
     }
@@ -137,13 +139,15 @@ fn main() -> ExitCode {
         runtime.shutdown_background();
         ended
     });
-    match ended {
+    let code = match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
             ExitCode::FAILURE
         }
-    }
+    };
+    stderr::flush();
+    code
 }
 
 /// Logs to the console and to the kernel's log, by [`LOG_FILTER`] and what the kernel's command line adds to it.
@@ -153,11 +157,16 @@ fn start_log() {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new(LOG_FILTER), Some(error)),
     };
+    // The store aborts the process right after it logs a fatal error.
+    let console = (|| stderr::Writer::Flushed)
+        .with_filter(|event| event.target() == "podium_store::fatal")
+        .or_else(|| stderr::Writer::Queued);
     // Without the time: early in a boot the clock may be years off.
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(false)
-        .with_writer(std::io::stderr.and(|| &KERNEL_LOG))
+        .log_internal_errors(false)
+        .with_writer(console.and(|| &KERNEL_LOG))
         .without_time()
         .init();
     if let Some(error) = refused {

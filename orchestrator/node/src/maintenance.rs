@@ -122,7 +122,7 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
         .replace("{serial}", &hardware::firmware_says("product_serial"))
         .replace("{uuid}", &hardware::firmware_says("product_uuid"));
     let body = web::body(client.get(url), FRAME_BYTES / 2).await?;
-    Ok(String::from_utf8(body.context("the server has none")?)?)
+    Ok(config::text_from_bytes(&body.context("the server has none")?)?)
 }
 
 /// What PID 1 would do with a config. It reads nothing from the network that was not read here without harm.

@@ -28,7 +28,7 @@ pub(crate) fn serve() -> ExitCode {
     match podium_gateway::process::run(Path::new(&socket), GATEWAY_USER_ID) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("the gateway cannot serve: {error}");
+            podium_init::stderr::write_last_line(&format!("the gateway cannot serve: {error}"));
             ExitCode::FAILURE
         }
     }

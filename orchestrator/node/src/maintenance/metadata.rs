@@ -92,7 +92,7 @@ impl Service {
         };
         let body = web::body(request, BYTES_MAX).await?.unwrap_or_default();
         let body = if self.is_base64 { STANDARD.decode(body.trim_ascii())? } else { body };
-        Ok(Some(String::from_utf8(body)?).filter(|text| !text.trim().is_empty()))
+        Ok(Some(podium_init::config::text_from_bytes(&body)?).filter(|text| !text.trim().is_empty()))
     }
 }
 
