@@ -4,6 +4,8 @@
 //! one way to say which cluster ([`connect`]), to tell a result ([`output`]) and how far they are ([`progress`]), and to end ([`exit`]).
 //! Errors go to standard error as one chain.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -13,6 +15,7 @@ use cluster::{form, machine, new};
 use exit::Exit;
 
 mod cluster;
+mod config;
 mod connect;
 mod exit;
 mod image;
@@ -47,6 +50,9 @@ enum Command {
     /// Set a machine up, let it in, change its config, or open its disk.
     #[command(subcommand)]
     Machine(machine::Command),
+    /// Check machine config files.
+    #[command(subcommand)]
+    Config(config::Command),
     /// Have a machine forget its images, or who it is, or Podium.
     Reset(machine::Reset),
     /// Have the machines that there are form a cluster, fewer than their config expects.
@@ -104,6 +110,7 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Any(it) | Command::Cluster(Cluster::Any(it)) => cluster::run(dir, it),
         Command::Rig(it) | Command::Cluster(Cluster::Rig(it)) => rig::run(dir, it),
         Command::Machine(command) => machine::run(dir, command),
+        Command::Config(command) => config::run(&command),
         Command::Reset(options) => machine::reset(dir, &options),
         Command::Form(options) => form::run(&options),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),

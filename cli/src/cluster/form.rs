@@ -28,8 +28,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let path = options.config.display();
-    let text = std::fs::read_to_string(&options.config).with_context(|| path.to_string())?;
-    let config = config::decode(&text).with_context(|| path.to_string())?;
+    let text = crate::config::read_text(&options.config)?;
+    let (config, _) = config::decode_stored(&text).with_context(|| path.to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let token = config.cluster.token.as_bytes();
     let voters = config.cluster.voter_token.as_ref().map(config::Token::as_bytes);

@@ -118,7 +118,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
 
 /// A config's text. What is wrong with it is better said here than by a machine.
 pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
-    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    let text = crate::config::read_text(path)?;
     config::decode(&text).with_context(|| path.display().to_string())?;
     Ok(text)
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::connect::Where;
 use crate::connect::api::escaped;
-use crate::output;
+use crate::{output, progress};
 
 use super::objects::text;
 
@@ -37,9 +37,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::tell(&json!({"link": link, "user": user, "ends": ends}), &link)?;
     if !output::is_json() {
         let (user, minutes) = (output::harmless(user), options.minutes);
-        eprintln!(
+        progress::note(format!(
             "Whoever has this link sees the page as {user} for {minutes} min, and can change nothing."
-        );
+        ));
     }
     if options.open {
         // It may be the browser itself, and stay.

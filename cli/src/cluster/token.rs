@@ -206,7 +206,7 @@ impl std::fmt::Display for Terms {
 
 /// A config that joins by this token, and has nothing that is for voters alone.
 fn config_with(yaml: &str, token: &str) -> anyhow::Result<String> {
-    let mut document: Document = serde_saphyr::from_str(yaml)?;
+    let mut document = Document::from_yaml(yaml)?;
     let cluster = &mut document.cluster;
     (cluster.expect, cluster.voter_token, cluster.manifests) = (Some(0), None, None);
     cluster.join_token = Some(token.to_owned());

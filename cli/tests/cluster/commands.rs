@@ -164,3 +164,22 @@ fn shells_and_the_manual_know_the_commands() {
     assert!(page("podium-user-add.1").expect("a page").contains("role"));
     assert!(page("podium-supervise.1").is_err());
 }
+
+#[test]
+fn config_validate_reports_problems_and_survives_closed_pipes() {
+    let (world, example) = (World::new(), include_str!("../../../examples/machine.yaml"));
+    let validate = |name, text: &str| format!("config validate {}", world.write(name, text));
+    let good = validate("good.yaml", example);
+    let bad = validate("bad.yaml", &example.replace("kind: MachineConfig", "kind: Pod"));
+    assert_eq!(world.json(&good)["valid"], true);
+    world.run(&bad).fails(1, "must be MachineConfig");
+    let report: Value =
+        serde_json::from_str(&world.run(&format!("{bad} -o json")).out).expect("JSON");
+    assert_eq!(report["problems"][0]["field"], "kind");
+
+    let closed = || std::io::pipe().expect("a pipe").1;
+    for (words, code) in [(&*good, 0), (&*bad, 1), ("status", 0), ("--help", 0)] {
+        let status = world.command(words).stdout(closed()).stderr(closed()).status();
+        assert_eq!(status.expect("it runs").code(), Some(code), "{words}");
+    }
+}
