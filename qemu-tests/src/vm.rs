@@ -6,6 +6,7 @@ mod flaws;
 
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
@@ -26,7 +27,7 @@ use crate::write_log::WriteLog;
 
 mod memory;
 
-pub use board::{Board, Bus, Netboot};
+pub use board::{Board, Bus, Netboot, Serial};
 
 const QEMU: &str = "qemu-system-x86_64";
 /// Those of a firmware that has never run.
@@ -167,6 +168,26 @@ impl Vm {
     #[must_use]
     pub fn console(&self) -> PathBuf {
         self.folder.join("console.log")
+    }
+
+    /// Connects to the serial port.
+    ///
+    /// # Errors
+    /// The machine is off, or its port is not a [`Serial::Socket`].
+    pub fn connect_console(&self) -> anyhow::Result<UnixStream> {
+        UnixStream::connect(self.socket("console")).context("connect to the serial port")
+    }
+
+    /// Lets a [`Board::stalled_disk`] respond.
+    ///
+    /// # Errors
+    /// The machine is off, or QEMU does not respond.
+    pub fn release_disk(&mut self) -> anyhow::Result<()> {
+        let running = self.running.as_mut().context("the machine is off")?;
+        let unlimited = json!({
+            "device": "disk0", "bps": 0, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0,
+        });
+        running.qmp.command("block_set_io_throttle", unlimited).map(drop)
     }
 
     /// Replaces the disk by a blank one, as a technician would. The machine must be off.
@@ -454,6 +475,19 @@ impl Vm {
         Ok(command)
     }
 
+    /// The log is appended to, because a machine restored from a snapshot continues it.
+    fn console_device(&self) -> Option<String> {
+        let [log, socket] =
+            [self.console(), self.socket("console")].map(|it| it.display().to_string());
+        match self.board.serial {
+            Serial::File => Some(format!("file,id=console,append=on,path={log}")),
+            Serial::Socket => Some(format!(
+                "socket,id=console,server=on,wait=off,path={socket},logappend=on,logfile={log}"
+            )),
+            Serial::None => None,
+        }
+    }
+
     fn arguments(&self) -> Vec<OsString> {
         let (options, board) = (&self.options, &self.board);
         let mut all: Vec<OsString> = Vec::new();
@@ -463,10 +497,13 @@ impl Vm {
         add("-m", options.memory_mebibytes.to_string());
         add("-smp", options.processors.to_string());
         add("-display", "none".to_owned());
-        // A thawed machine goes on where it has stopped.
-        let console = self.console();
-        add("-chardev", format!("file,id=console,append=on,path={}", console.display()));
-        add("-serial", "chardev:console".to_owned());
+        match self.console_device() {
+            Some(device) => {
+                add("-chardev", device);
+                add("-serial", "chardev:console".to_owned());
+            }
+            None => add("-serial", "none".to_owned()),
+        }
         add("-qmp", format!("unix:{},server=on,wait=off", self.socket("qmp").display()));
         add("-device", "virtio-rng-pci".to_owned());
         // A watchdog, which resets a machine that does not feed it any more.
@@ -497,9 +534,12 @@ impl Vm {
             let drive = if logged {
                 volatile::drive(disk, &self.write_log())
             } else {
-                format!("file={},format=raw", disk.display())
+                // Without unmap, the inode tables that ext4 zeroes would take space on the host.
+                format!("file={},format=raw,discard=unmap", disk.display())
             };
-            add("-drive", format!("if=none,id=disk{index},{drive}"));
+            let stall =
+                if board.stalled_disk && index == 0 { ",throttling.bps-total=1" } else { "" };
+            add("-drive", format!("if=none,id=disk{index},{drive}{stall}"));
             // QEMU 7.2 spoils the log when it writes zeroes.
             let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
             let bus = if index == 0 { board.bus } else { Bus::Virtio };

@@ -27,6 +27,8 @@ use serde_json::{Value, json};
 const LIMIT: Duration = Duration::from_secs(120);
 /// How long a version may take to be given up: the time that it has, and the way there and back.
 const TRY: Duration = Duration::from_secs(120 + 60);
+/// How long PID 1 keeps the watchdog fed for a driver that does not finish loading.
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Most of the time a machine waits for its deadline.
 const SIDE_BY_SIDE: usize = 4;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -133,7 +135,8 @@ fn falls_back(case: &Case, original: &Original, cluster: &mut Cluster) -> anyhow
     let switched_on = SystemTime::now();
     vm.power_on()?;
 
-    let limit = TRY * cluster.accelerator().0.timings_factor() * u32::from(case.tries);
+    let limit =
+        TRY * cluster.accelerator().0.timings_factor() * u32::from(case.tries) + DRIVER_TIMEOUT;
     let old_runs = format!("{good} is blessed; {bad} does not run: ");
     wait_for(cluster, machine, &old_runs, &format!("version {bad} is blessed"), limit)?;
     if case.around == Around::CableIsCut {

@@ -36,6 +36,21 @@ pub struct Board {
     pub strange_card: bool,
     /// The file of a second disk, which can be made to fail.
     pub data_disk: Option<PathBuf>,
+    /// What its serial port is connected to.
+    pub serial: Serial,
+    /// Whether its own disk stops responding after the first request, until [`super::Vm::release_disk`].
+    pub stalled_disk: bool,
+}
+
+/// The host's end of a serial port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Serial {
+    /// The console log.
+    File,
+    /// The console log and a socket. A client that does not read blocks the port.
+    Socket,
+    /// The machine has no serial port.
+    None,
 }
 
 /// What a drive hangs on.
@@ -74,6 +89,8 @@ impl Default for Board {
             slot: false,
             strange_card: false,
             data_disk: None,
+            serial: Serial::File,
+            stalled_disk: false,
         }
     }
 }

@@ -17,6 +17,8 @@ use ring::digest::{Context as Sum, SHA256};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
+mod extended;
+
 fn a_pod_runs(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(CLIENT)?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;

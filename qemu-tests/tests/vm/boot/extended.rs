@@ -1,0 +1,63 @@
+//! Boots with a missing or blocked console, and with a disk that is slower than the watchdog.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, wait_console};
+use podium_qemu_tests::vm::Serial;
+
+use super::a_pod_runs;
+
+/// Twice the timeout of QEMU's watchdog.
+const DISK_STALL: Duration = Duration::from_secs(60);
+
+fn serves_and_shuts_down_without_a_reset(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.wait_ready()?;
+    a_pod_runs(rig)?;
+    ensure!(rig.cluster.machine(0).resets()?.is_empty(), "reset\n{}", rig.cluster.consoles());
+    ensure!(rig.cluster.machine(0).shut_down(2 * PATIENCE)?, "the machine did not power off");
+    Ok(())
+}
+
+#[test]
+fn machine_without_a_serial_port_becomes_ready() -> anyhow::Result<()> {
+    let mut rig = Rig::prepare(&blank("vm-boot-no-serial")?)?;
+    rig.cluster.machine(0).board.serial = Serial::None;
+    rig.cluster.power_on()?;
+    serves_and_shuts_down_without_a_reset(&mut rig)
+}
+
+#[test]
+fn machine_with_a_blocked_console_becomes_ready() -> anyhow::Result<()> {
+    let mut rig = Rig::prepare(&blank("vm-boot-blocked-console")?)?;
+    let vm = rig.cluster.machine(0);
+    vm.board.serial = Serial::Socket;
+    vm.add_to_command_line("podium.log=debug");
+    vm.power_on()?;
+    let _unread = vm.connect_console()?;
+    serves_and_shuts_down_without_a_reset(&mut rig)?;
+    let console = std::fs::read_to_string(rig.cluster.machine(0).console())?;
+    ensure!(!console.contains("is ready"), "the console was not blocked:\n{console}");
+    Ok(())
+}
+
+#[test]
+fn machine_with_a_disk_slower_than_the_watchdog_becomes_ready() -> anyhow::Result<()> {
+    let mut rig = Rig::prepare(&blank("vm-boot-slow-disk")?)?;
+    rig.cluster.machine(0).board.stalled_disk = true;
+    // With a partition table, the kernel's scan also blocks the loading of the driver.
+    for state in ["made on /dev/vda1", "found on /dev/vda1"] {
+        rig.cluster.power_on()?;
+        wait_console(&mut rig.cluster, "loading what pods need")?;
+        let vm = rig.cluster.machine(0);
+        ensure!(!vm.wait_off(DISK_STALL)?, "the machine powered off");
+        let console = std::fs::read_to_string(vm.console())?;
+        ensure!(console.contains("armed") && !console.contains(state), "no stall:\n{console}");
+        vm.release_disk()?;
+        rig.wait_ready()?;
+        wait_console(&mut rig.cluster, state)?;
+        ensure!(rig.cluster.machine(0).resets()?.is_empty(), "reset\n{}", rig.cluster.consoles());
+        rig.cluster.shut_down(PATIENCE)?;
+    }
+    Ok(())
+}
