@@ -21,7 +21,6 @@ mod collector;
 mod config;
 #[doc(hidden)]
 pub mod fuzz;
-mod inherit;
 mod leases;
 mod load;
 mod locks;
@@ -30,6 +29,7 @@ mod pull;
 mod reference;
 mod registry;
 mod signature;
+mod stack;
 mod store;
 mod unpack;
 mod usage;
@@ -300,12 +300,7 @@ impl Images {
     fn image(&self, reference: Reference, record: ImageRecord) -> ContainerImage {
         ContainerImage {
             reference,
-            layers: record
-                .diff_ids
-                .iter()
-                .rev()
-                .map(|diff_id| self.inner.store.layer(diff_id))
-                .collect(),
+            layers: self.inner.store.lower_directories(&record.diff_ids),
             digest: record.digest,
             config_digest: record.config,
             defaults: record.defaults,

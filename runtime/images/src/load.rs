@@ -18,14 +18,15 @@ use thiserror::Error;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::time::timeout;
 
+use crate::Inner;
 use crate::config::{Limits, Platform};
-use crate::pull::{Unusable, blocking, chain, unpack_file};
+use crate::pull::{blocking, chain};
 use crate::reference::{Digest, Reference};
 use crate::signature::rule_for;
+use crate::stack::{Stack, Unusable};
 use crate::store::{ImageRecord, NameRecord, StoreError};
 use crate::unpack::UnpackError;
 use crate::usage::DiskSpace;
-use crate::{Inner, inherit};
 use archive::Archive;
 use contents::{Found, Layer};
 
@@ -161,23 +162,27 @@ fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<()
 
 fn unpack_image(inner: &Inner, archive: &Archive, found: Found) -> Result<ImageRecord, LoadError> {
     let Found { digest, manifest, config, size_bytes, layers, defaults } = found;
-    let mut diff_ids: Vec<Digest> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
-    let folders = inherit::digest(&diff_ids);
-    let _layers = inner.leases.take(diff_ids.iter().chain([&folders]));
-    for layer in &layers {
-        if !inner.store.has_whole(&layer.diff_id)? {
-            unpack_layer(inner, archive, layer)?;
+    let diff_ids: Vec<Digest> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
+    let stack = Stack::new(&inner.store, &diff_ids);
+    let _layers = inner.leases.take(stack.ids());
+    for (index, layer) in layers.iter().enumerate() {
+        if !stack.has(index)? {
+            unpack_layer(inner, archive, layer, &stack, index)?;
         }
     }
-    if inherit::make_folders(&inner.store, &diff_ids, &folders)? {
-        diff_ids.push(folders);
-    }
+    let diff_ids = stack.finish()?;
     let record = ImageRecord { digest, manifest, config, diff_ids, size_bytes, defaults };
     inner.store.put_image(&record)?;
     Ok(record)
 }
 
-fn unpack_layer(inner: &Inner, archive: &Archive, layer: &Layer) -> Result<(), LoadError> {
+fn unpack_layer(
+    inner: &Inner,
+    archive: &Archive,
+    layer: &Layer,
+    stack: &Stack,
+    index: usize,
+) -> Result<(), LoadError> {
     if let Some(expected) = &layer.digest {
         let actual = digest_of(archive.file(&layer.path)?);
         let actual = actual.map_err(|error| invalid(format!("{}: {error}", layer.path)))?;
@@ -189,7 +194,7 @@ fn unpack_layer(inner: &Inner, archive: &Archive, layer: &Layer) -> Result<(), L
     let usual = inner.config.limits;
     let spare_bytes = spare(inner.store.disk_space()?, usual.free_percent);
     let limits = Limits { layer_bytes: usual.layer_bytes.min(spare_bytes), ..usual };
-    match unpack_file(&inner.store, file, bytes, &layer.diff_id, &limits) {
+    match stack.unpack(index, file, bytes, &limits) {
         Ok(actual) => verify("layer content (diff id)", &layer.diff_id, &actual),
         Err(Unusable::Disk(source)) => Err(source.into()),
         Err(Unusable::Layer(UnpackError::TooLarge(reason))) => Err(invalid(format!(
@@ -246,7 +251,8 @@ mod tests {
             let limits = Limits { free_percent, ..Limits::default() };
             let images =
                 Images::open(folder.path(), Config { limits, ..Config::default() }).unwrap();
-            unpack_layer(&images.inner, &archive, &layer)
+            let stack = Stack::new(&images.inner.store, std::slice::from_ref(&layer.diff_id));
+            unpack_layer(&images.inner, &archive, &layer, &stack, 0)
         };
         unpacked(0).unwrap();
         // More than the whole disk: nothing is to spare, however empty it is.

@@ -1,12 +1,20 @@
 //! The documents of an image: index, manifest, configuration. Only what is needed is read, and leniently, since Docker's and the OCI's
 //! forms differ in details; what decides anything is checked.
 
-use std::collections::BTreeMap;
+mod configuration;
 
-use serde::{Deserialize, Serialize};
+use std::fmt;
+
+use serde::Deserialize;
 
 use crate::config::Platform;
 use crate::reference::Digest;
+
+pub(crate) use configuration::Configuration;
+pub use configuration::ImageDefaults;
+
+/// The most indexes and manifests that are read to find one image. Nested indexes could otherwise multiply the work without bound.
+pub(crate) const DOCUMENTS_MAX: usize = 32;
 
 /// What manifests may be asked for.
 pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
@@ -27,21 +35,34 @@ pub(crate) struct Index {
 
 #[derive(Debug, Deserialize)]
 struct IndexEntry {
-    digest: Digest,
-    platform: Option<EntryPlatform>,
+    /// `None` for an unsupported algorithm, which must not make the other entries unusable.
+    #[serde(deserialize_with = "supported_digest")]
+    digest: Option<Digest>,
+    #[serde(default, deserialize_with = "null_is_empty")]
+    platform: ImagePlatform,
+    #[serde(rename = "mediaType", default, deserialize_with = "null_is_empty")]
+    media_type: String,
+    #[serde(rename = "artifactType", default, deserialize_with = "null_is_empty")]
+    artifact_type: String,
 }
 
-#[derive(Debug, Deserialize)]
-struct EntryPlatform {
+/// The platform that an image declares. An empty field matches every machine.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ImagePlatform {
+    #[serde(deserialize_with = "null_is_empty")]
     os: String,
+    #[serde(deserialize_with = "null_is_empty")]
     architecture: String,
-    variant: Option<String>,
+    #[serde(deserialize_with = "null_is_empty")]
+    variant: String,
 }
 
 /// One image for one platform.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) config: Descriptor,
+    #[serde(default, deserialize_with = "null_is_empty")]
     pub(crate) layers: Vec<Descriptor>,
 }
 
@@ -50,48 +71,12 @@ pub(crate) struct Manifest {
 pub(crate) struct Descriptor {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
-    #[serde(rename = "mediaType", default)]
-    pub(crate) media_type: String,
 }
 
-/// The part of an image's configuration that matters here.
-#[derive(Debug, Deserialize)]
-pub(crate) struct Configuration {
-    #[serde(default)]
-    pub(crate) config: Option<ImageDefaults>,
-    pub(crate) rootfs: RootFs,
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct RootFs {
-    pub(crate) diff_ids: Vec<Digest>,
-}
-
-/// What an image wants for its containers unless their specification says otherwise.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ImageDefaults {
-    /// The program and its first arguments.
-    #[serde(deserialize_with = "null_is_empty")]
-    pub entrypoint: Vec<String>,
-    /// Further arguments, or the whole command if there is no entry point.
-    #[serde(deserialize_with = "null_is_empty")]
-    pub cmd: Vec<String>,
-    /// `NAME=value` each.
-    #[serde(deserialize_with = "null_is_empty")]
-    pub env: Vec<String>,
-    /// `user[:group]`, names or numbers; empty means root.
-    pub user: String,
-    /// Empty means `/`.
-    pub working_dir: String,
-    /// `SIGTERM`, `TERM` or a number; empty means SIGTERM.
-    pub stop_signal: String,
-    /// Paths that are meant to be volumes.
-    #[serde(deserialize_with = "null_is_empty")]
-    pub volumes: BTreeMap<String, serde_json::Value>,
-    /// `port/protocol` each.
-    #[serde(deserialize_with = "null_is_empty")]
-    pub exposed_ports: BTreeMap<String, serde_json::Value>,
+fn supported_digest<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Digest>, D::Error> {
+    Ok(String::deserialize(deserializer)?.parse().ok())
 }
 
 /// Go writes an empty list as `null`.
@@ -109,14 +94,17 @@ impl Document {
         #[derive(Deserialize)]
         struct Shape {
             #[serde(rename = "schemaVersion")]
-            schema: u32,
+            schema: Option<u32>,
+            config: Option<serde::de::IgnoredAny>,
             manifests: Option<serde::de::IgnoredAny>,
             layers: Option<serde::de::IgnoredAny>,
         }
         let shape: Shape =
             serde_json::from_slice(bytes).map_err(|error| format!("it is no manifest: {error}"))?;
         let cannot_read = |error: serde_json::Error| format!("it cannot be read: {error}");
-        match (shape.schema, shape.manifests, shape.layers) {
+        // The manifest of an image without layers may omit the list.
+        let layers = shape.layers.or(shape.config.filter(|_| shape.manifests.is_none()));
+        match (shape.schema.unwrap_or(2), shape.manifests, layers) {
             (2, Some(_), None) => {
                 serde_json::from_slice(bytes).map(Self::Index).map_err(cannot_read)
             }
@@ -132,29 +120,61 @@ impl Document {
 }
 
 impl Index {
-    /// The manifest for `platform`: the first that matches, an exact variant before any other.
-    pub(crate) fn select(&self, platform: &Platform) -> Option<&Digest> {
-        let fits = |entry: &&IndexEntry| {
-            entry
-                .platform
-                .as_ref()
-                .is_some_and(|of| of.os == platform.os && of.architecture == platform.architecture)
-        };
-        let exact = |entry: &&IndexEntry| {
-            entry.platform.as_ref().is_some_and(|of| of.variant == platform.variant)
-        };
-        let fitting = || self.manifests.iter().filter(fits);
-        fitting().find(exact).or_else(|| fitting().next()).map(|entry| &entry.digest)
+    /// The entries that may lead to an image for `platform`, best first: the exact variant, other variants from the lowest, then
+    /// entries without a platform. Each may be another index.
+    pub(crate) fn candidates(&self, platform: &Platform) -> Vec<&Digest> {
+        let fits = |entry: &&IndexEntry| entry.is_image() && entry.platform.matches(platform);
+        let mut entries: Vec<_> = self.manifests.iter().filter(fits).collect();
+        let wanted = platform.variant.as_deref().unwrap_or_default();
+        entries.sort_by_key(|&IndexEntry { platform, .. }| {
+            (platform.architecture.is_empty(), platform.variant != wanted, &platform.variant)
+        });
+        entries.into_iter().filter_map(|entry| entry.digest.as_ref()).take(DOCUMENTS_MAX).collect()
     }
 
-    /// What there is to choose from.
+    /// Whether the entry declares its platform. If not, only the image's configuration does.
+    pub(crate) fn has_platform(&self, digest: &Digest) -> bool {
+        let mut entries = self.manifests.iter().filter(|it| it.digest.as_ref() == Some(digest));
+        entries.any(|entry| !entry.platform.architecture.is_empty())
+    }
+
+    /// The platforms that the entries declare.
     pub(crate) fn platforms(&self) -> Vec<String> {
         self.manifests
             .iter()
-            .filter_map(|entry| entry.platform.as_ref())
-            .filter(|platform| platform.os != "unknown")
-            .map(|platform| format!("{}/{}", platform.os, platform.architecture))
+            .map(|entry| &entry.platform)
+            .filter(|platform| platform.os != "unknown" && !platform.architecture.is_empty())
+            .map(ToString::to_string)
             .collect()
+    }
+}
+
+impl IndexEntry {
+    /// An index may also list signatures, SBOMs and build caches, which have no platform.
+    fn is_image(&self) -> bool {
+        let artifact = &self.artifact_type;
+        !self.platform.architecture.is_empty()
+            || (ACCEPT.contains(&self.media_type)
+                && (artifact.is_empty() || artifact.contains(".image.")))
+    }
+}
+
+impl ImagePlatform {
+    fn matches(&self, platform: &Platform) -> bool {
+        let architecture = self.architecture.to_ascii_lowercase();
+        let architecture = match architecture.as_str() {
+            "x86_64" | "x86-64" => "amd64",
+            "aarch64" => "arm64",
+            other => other,
+        };
+        (self.os.is_empty() || self.os.eq_ignore_ascii_case(&platform.os))
+            && (architecture.is_empty() || architecture == platform.architecture)
+    }
+}
+
+impl fmt::Display for ImagePlatform {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.os, self.architecture)
     }
 }
 
@@ -194,13 +214,46 @@ mod tests {
             architecture: architecture.into(),
             variant: None,
         };
-        assert_eq!(index.select(&platform("amd64")).unwrap().as_str(), digest('d'));
-        assert_eq!(index.select(&platform("arm64")).unwrap().as_str(), digest('a'));
-        assert_eq!(index.select(&platform("riscv64")), None);
+        assert_eq!(index.candidates(&platform("amd64"))[0].as_str(), digest('d'));
+        assert_eq!(index.candidates(&platform("arm64"))[0].as_str(), digest('a'));
+        assert_eq!(index.candidates(&platform("riscv64")).first(), None);
         assert_eq!(
             index.platforms(),
             ["linux/arm64", "windows/amd64", "linux/amd64", "linux/amd64"]
         );
+    }
+
+    #[test]
+    fn candidates_skip_artifacts_and_rank_entries_without_a_platform_last() {
+        let index = serde_json::json!({"manifests": [
+            {"digest": digest('0'), "artifactType": "application/spdx+json"},
+            {"digest": digest('1'), "mediaType": "application/vnd.buildkit.cacheconfig.v0"},
+            {"digest": digest('2'), "platform": {"os": "unknown", "architecture": "unknown"}},
+            {"digest": "sha512:00"},
+            {"digest": digest('c'), "mediaType": "application/vnd.oci.image.index.v1+json"},
+            {"digest": digest('d'), "platform": {}},
+            {"digest": digest('b'), "platform": {"os": "linux", "architecture": "amd64", "variant": "v3"}},
+            {"digest": digest('a'), "platform": {"os": "Linux", "architecture": "x86_64", "variant": "v1"}},
+        ]});
+        let Ok(Document::Index(index)) = Document::read(index.to_string().as_bytes()) else {
+            panic!()
+        };
+        let amd64 = Platform { architecture: "amd64".into(), ..Platform::host() };
+        let found: Vec<_> = index.candidates(&amd64).into_iter().map(Digest::as_str).collect();
+        assert_eq!(found, ['a', 'b', 'c', 'd'].map(digest));
+    }
+
+    #[test]
+    fn manifest_may_have_no_layers() {
+        let config = serde_json::json!({"digest": digest('a'), "size": 2});
+        for layers in ["", r#","layers":null"#, r#","layers":[]"#] {
+            let text = format!(r#"{{"schemaVersion":2,"config":{config}{layers}}}"#);
+            let document = Document::read(text.as_bytes());
+            assert!(
+                matches!(document, Ok(Document::Manifest(it)) if it.layers.is_empty()),
+                "{text}"
+            );
+        }
     }
 
     #[test]
@@ -224,7 +277,7 @@ mod tests {
     fn configuration_written_by_docker_is_understood() {
         let text = r#"{"architecture":"amd64","config":{"Entrypoint":null,"Cmd":["sh"],"Env":["A=b"],"User":"","WorkingDir":"",
             "Volumes":{"/data":{}},"ExposedPorts":{"6379/tcp":{}},"StopSignal":"SIGINT","OnBuild":null},"rootfs":{"type":"layers","diff_ids":[]}}"#;
-        let configuration: Configuration = serde_json::from_str(text).unwrap();
+        let configuration = Configuration::read(text.as_bytes()).unwrap();
         let defaults = configuration.config.unwrap();
         assert_eq!((defaults.entrypoint.len(), defaults.cmd.len()), (0, 1));
         assert_eq!(defaults.stop_signal, "SIGINT");

@@ -11,16 +11,15 @@ use futures::{TryStreamExt as _, stream};
 use thiserror::Error;
 
 use crate::config::{Config, Credential, Platform};
-use crate::inherit;
 use crate::leases::Leases;
 use crate::locks::Locks;
 use crate::manifest::{ACCEPT, Configuration, Descriptor, Document, Manifest};
 use crate::reference::{Digest, Reference};
 use crate::registry::{Endpoint, RegistryError, endpoints};
+use crate::stack::{LAYERS_MAX, Stack};
 use crate::store::{ImageRecord, NameRecord, Store, StoreError};
 use crate::unpack::UnpackError;
 
-pub(crate) use layer::{Unusable, unpack_file};
 pub use neighbours::Neighbour;
 
 /// Manifests and indexes; the distribution specification asks registries to take 4 MiB.
@@ -28,9 +27,6 @@ pub(crate) const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
 /// Configurations carry the image's whole history.
 pub(crate) const CONFIGURATION_BYTES_MAX: usize = 8 << 20;
-
-/// Layers of one image; overlayfs mounts no more than 500.
-pub(crate) const LAYERS_MAX: usize = 400;
 
 /// Why an image could not be got (`ErrImagePull`). The messages name what was asked, where, and what is wrong with the answer.
 #[derive(Debug, Error)]
@@ -170,21 +166,30 @@ impl Pull<'_> {
             return Ok(record);
         }
         let configuration = self.configuration(&resolved).await?;
-        let mut diff_ids = configuration.rootfs.diff_ids;
+        let diff_ids = configuration.rootfs.diff_ids;
         self.check(layers, &diff_ids)?;
-        let _layers = self.leases.take(&diff_ids);
-        stream::iter(layers.iter().zip(&diff_ids).map(Ok))
-            .try_for_each_concurrent(self.config.parallel_layers.max(1), |(layer, diff_id)| {
-                self.layer(&resolved.endpoint, layer, diff_id)
+        let stack = Stack::new(self.store, &diff_ids);
+        let _layers = self.leases.take(stack.ids());
+        let unpacked = tokio::sync::watch::Sender::new(0);
+        stream::iter((0..layers.len()).map(Ok))
+            .try_for_each_concurrent(self.config.parallel_layers.max(1), |index| {
+                let (layer, diff_id) = (&layers[index], &diff_ids[index]);
+                let (endpoint, stack, unpacked) = (&resolved.endpoint, &stack, &unpacked);
+                async move {
+                    let file = self.fetch_layer(endpoint, layer, stack, index).await?;
+                    // Layers download in parallel, but unpack in order.
+                    let _ = unpacked.subscribe().wait_for(|count| *count == index).await;
+                    if let Some(file) = file {
+                        let actual = self.unpack_layer(file, layer, stack, index).await?;
+                        self.verify("layer content (diff id)", diff_id, &actual)?;
+                    }
+                    unpacked.send_replace(index + 1);
+                    Ok::<(), PullError>(())
+                }
             })
             .await?;
-        let folders = inherit::digest(&diff_ids);
-        let _folders = self.leases.take([&folders]);
-        let (store, below, own) = (self.store.clone(), diff_ids.clone(), folders.clone());
-        let inherited = blocking(move || inherit::make_folders(&store, &below, &own)).await;
-        if inherited.map_err(|source| self.disk(source))? {
-            diff_ids.push(folders);
-        }
+        let diff_ids =
+            blocking(move || stack.finish()).await.map_err(|source| self.disk(source))?;
         let record = ImageRecord {
             digest: resolved.digest,
             manifest: resolved.manifest_digest,
@@ -263,7 +268,7 @@ impl Pull<'_> {
         let (manifest_digest, manifest) = match self.document(&bytes)? {
             Document::Manifest(manifest) => (digest.clone(), manifest),
             Document::Index(index) => {
-                let Some(chosen) = index.select(self.platform) else {
+                let Some(chosen) = index.candidates(self.platform).first().copied() else {
                     let (reference, platform) = (self.reference.to_string(), self.platform.clone());
                     return Err(PullError::Platform {
                         reference,
@@ -314,7 +319,7 @@ impl Pull<'_> {
             || resolved.endpoint.blob(repository, expected.as_str(), CONFIGURATION_BYTES_MAX);
         let bytes = self.patiently(fetch).await?;
         self.verify("config", expected, &Digest::of(&bytes))?;
-        serde_json::from_slice(&bytes)
+        Configuration::read(&bytes)
             .map_err(|error| self.invalid(format!("its configuration cannot be read: {error}")))
     }
 
@@ -344,21 +349,14 @@ impl Pull<'_> {
                 self.invalid(format!("its manifest has {layers} layers, its configuration {ids}"))
             );
         }
-        if layers.is_empty() || layers.len() > LAYERS_MAX {
+        if layers.len() > LAYERS_MAX {
             return Err(self.invalid(format!(
-                "it has {} layers, 1 to {LAYERS_MAX} are possible",
+                "it has {} layers, at most {LAYERS_MAX} are possible",
                 layers.len()
             )));
         }
         let most = self.config.limits.layer_download_bytes;
         for layer in layers {
-            if layer.media_type.contains("foreign") || layer.media_type.contains("nondistributable")
-            {
-                return Err(self.invalid(format!(
-                    "layer {} is not distributed by the registry",
-                    layer.digest
-                )));
-            }
             if layer.size > most {
                 let (digest, size) = (&layer.digest, layer.size);
                 return Err(self.invalid(format!(

@@ -3,10 +3,10 @@
 //!
 //! ```text
 //! blobs/sha256/<digest>     manifests, as the registry sent them
-//! layers/<diff id>/         unpacked layers, and folders for some images (see `inherit`)
+//! layers/<id>/              unpacked layers, by diff ID or chain ID (see `stack`)
 //! packed/<digest>           layers as they came, for other machines; not synced, and gone with any collection
-//! implied/<diff id>         paths of folders that a layer does not list, with a zero behind each
-//! sums/<diff id>            what a layer's folder was when it was unpacked (see `sums`)
+//! implied/<diff id>         written only by older releases (see `Store::has_implied_parents`)
+//! sums/<id>                 what a layer's folder was when it was unpacked (see `sums`)
 //! signatures/<digest>       those of an image that have counted (see `access`)
 //! logins/<digest>           of a private image: marks of the logins that it was given to
 //! images/<digest>           ImageRecord, by the digest of what the reference led to
@@ -21,8 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,7 +72,7 @@ pub(crate) struct ImageRecord {
     pub(crate) digest: Digest,
     pub(crate) manifest: Digest,
     pub(crate) config: Digest,
-    /// Bottom first, as in the configuration; folders that the image needs besides come last (see `inherit`).
+    /// The IDs under which its layers are stored, bottom first (see `stack`).
     pub(crate) diff_ids: Vec<Digest>,
     pub(crate) size_bytes: u64,
     pub(crate) defaults: ImageDefaults,
@@ -152,7 +151,9 @@ impl Store {
     /// An empty folder to unpack a layer in.
     pub(crate) fn unpacking(&self) -> Result<PathBuf, StoreError> {
         let path = self.temporary("layer");
-        fs::create_dir(&path).map_err(StoreError::of("make", &path))?;
+        fs::create_dir(&path)
+            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))
+            .map_err(StoreError::of("make", &path))?;
         Ok(path)
     }
 
@@ -170,29 +171,16 @@ impl Store {
         self.root.join("ingest").join(format!("{number}.{kind}"))
     }
 
-    /// Notes which folders a layer does not list. To be done before the layer gets its name.
-    pub(crate) fn put_implied(
-        &self,
-        diff_id: &Digest,
-        folders: &[Vec<u8>],
-    ) -> Result<(), StoreError> {
-        if folders.is_empty() {
-            return Ok(());
-        }
-        let bytes: Vec<u8> =
-            folders.iter().flat_map(|path| [path.as_slice(), b"\0"].concat()).collect();
-        self.put(&self.root.join("implied").join(diff_id.hex()), &bytes)
+    /// Whether an older release unpacked this layer, and created unlisted parent directories without regard to lower layers. Such a
+    /// layer is valid only for the images that already use it.
+    pub(crate) fn has_implied_parents(&self, diff_id: &Digest) -> bool {
+        self.root.join("implied").join(diff_id.hex()).exists()
     }
 
-    /// The folders that a layer does not list.
-    pub(crate) fn implied(&self, diff_id: &Digest) -> Result<BTreeSet<PathBuf>, StoreError> {
-        let path = self.root.join("implied").join(diff_id.hex());
-        let bytes = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-            read => read.map_err(StoreError::of("read", &path))?,
-        };
-        let folders = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());
-        Ok(folders.map(|path| PathBuf::from(OsStr::from_bytes(path))).collect())
+    /// The directories of an image's layers, top first. overlayfs rejects a repeated directory, and its topmost use hides the others.
+    pub(crate) fn lower_directories(&self, ids: &[Digest]) -> Vec<PathBuf> {
+        let mut seen = BTreeSet::new();
+        ids.iter().rev().filter(|id| seen.insert(*id)).map(|id| self.layer(id)).collect()
     }
 
     pub(crate) fn put_blob(&self, digest: &Digest, bytes: &[u8]) -> Result<(), StoreError> {

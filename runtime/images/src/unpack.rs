@@ -1,25 +1,31 @@
-//! Turns a layer, a possibly compressed tar archive, into a folder that overlayfs takes as a lower layer: contents, modes with set-user-id
-//! bits, owners, times, hard links and extended attributes as archived; a whiteout (`.wh.<name>`) as character device 0:0 and an opaque
-//! folder (`.wh..wh..opq`) as `trusted.overlay.opaque=y`.
+//! Layer unpacking: turns a tar archive, possibly compressed, into an overlayfs lower directory.
 //!
-//! An archive is the work of strangers. Nothing in it may reach outside the folder, be a device, speak to overlayfs directly, or
-//! take more than the limits allow; anything of the kind ends the unpacking with an error that names the entry.
+//! A whiteout (`.wh.<name>`) becomes character device 0:0, and an opaque marker (`.wh..wh..opq`) becomes `trusted.overlay.opaque=y`.
+//! Paths are resolved as if the archive were extracted in a chroot that holds the lower layers.
+//!
+//! Archives are untrusted. No entry can write outside the directory, create a device, set an overlayfs attribute or exceed the limits.
 //!
 //! Formats: the OCI image specification's layer format, over POSIX pax and GNU tar.
 
+mod attributes;
+mod merged;
 mod stream;
 mod tar;
 mod tree;
 
+use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
 use crate::config::Limits;
 use crate::reference::Digest;
 use stream::Counted;
-use tar::{Archive, Kind};
+use tar::{Archive, Entry, Kind};
 use tree::Tree;
 
 /// Why a layer cannot be unpacked.
@@ -34,16 +40,13 @@ pub enum UnpackError {
         /// The entry's path or link target.
         path: String,
     },
-    /// An entry is a device.
-    #[error("{path:?} is a device, which images may not contain")]
-    Device {
-        /// The entry's path.
-        path: String,
-    },
+    /// The layer uses a compression that the OCI image specification does not define.
+    #[error("the layer is compressed with {0}; only gzip and zstd are supported")]
+    Compression(&'static str),
     /// The layer is larger than the limits allow.
     #[error("{0}")]
     TooLarge(String),
-    /// The disk refused.
+    /// An entry could not be created.
     #[error("cannot {action} {path:?}")]
     Io {
         /// What was being done.
@@ -66,16 +69,17 @@ pub(crate) struct Unpacked {
     pub(crate) diff_id: Digest,
     /// Bytes of the uncompressed archive.
     pub(crate) bytes: u64,
-    /// Folders that the archive does not list, only something in them: see [`crate::inherit`].
-    pub(crate) implied: Vec<Vec<u8>>,
+    /// Whether the result is valid only on top of the same lower layers.
+    pub(crate) depends_on_lower: bool,
 }
 
-/// Unpacks `layer`, of `compressed_bytes`, into the empty folder `target`. Whatever the result, the caller disposes of the folder
-/// unless it likes the digest. Blocks.
+/// Unpacks `layer` into the empty directory `target`, on top of `lower` (top first). The caller verifies the digest and removes the
+/// directory after a failure. Blocks.
 pub(crate) fn unpack(
     layer: impl Read,
     compressed_bytes: u64,
     target: &Path,
+    lower: &[PathBuf],
     limits: &Limits,
 ) -> Result<Unpacked, UnpackError> {
     let plain = stream::decompress(layer)?;
@@ -83,7 +87,7 @@ pub(crate) fn unpack(
         .layer_bytes
         .min(limits.ratio_from_bytes.max(compressed_bytes.saturating_mul(limits.ratio)));
     let mut archive = Archive::new(Counted::new(plain, allowed));
-    let result = extract(&mut archive, target, limits);
+    let result = extract(&mut archive, target, lower, limits);
     let source = archive.into_inner();
     if source.is_exhausted() {
         let reason = if allowed == limits.layer_bytes {
@@ -95,17 +99,18 @@ pub(crate) fn unpack(
             "the layer unpacks to more than the {allowed} bytes that {reason}"
         )));
     }
-    let implied = result?;
+    let depends_on_lower = result?;
     let (diff_id, bytes) = source.finish().map_err(|error| stream::read_error(error, allowed))?;
-    Ok(Unpacked { diff_id, bytes, implied })
+    Ok(Unpacked { diff_id, bytes, depends_on_lower })
 }
 
 fn extract<R: Read>(
     archive: &mut Archive<R>,
     target: &Path,
+    lower: &[PathBuf],
     limits: &Limits,
-) -> Result<Vec<Vec<u8>>, UnpackError> {
-    let mut tree = Tree::open(target)?;
+) -> Result<bool, UnpackError> {
+    let mut tree = Tree::open(target, lower).map_err(io_error("open", target))?;
     let mut entries = 0;
     while let Some(entry) = archive.next_entry()? {
         entries += 1;
@@ -113,43 +118,91 @@ fn extract<R: Read>(
             let most = limits.layer_entries;
             return Err(UnpackError::TooLarge(format!("the layer has more than {most} entries")));
         }
-        let place = tree::Place::of(&entry.path)?;
-        match (&place, whiteout(&place)) {
-            (_, Some(Whiteout::Opaque)) => tree.make_opaque(&place)?,
-            (_, Some(Whiteout::Hide(name))) => tree.hide(&place, name)?,
-            (_, Some(Whiteout::Ignored)) => {}
-            (_, None) => match entry.kind {
-                Kind::File => tree.file(&place, &entry, archive)?,
-                Kind::Folder => tree.folder(&place, &entry)?,
-                Kind::Symlink => tree.symlink(&place, &entry)?,
-                Kind::Hardlink => tree.hardlink(&place, &entry)?,
-                Kind::Fifo => tree.fifo(&place, &entry)?,
-                Kind::Device => return Err(UnpackError::Device { path: place.display() }),
-            },
-        }
+        extract_entry(&mut tree, &entry, archive)?;
         archive.skip_content()?;
     }
-    tree.finish()
+    tree.finish().map_err(io_error("finish", target))
 }
 
-/// What an entry's name says about the layers below.
-enum Whiteout<'a> {
-    /// Nothing of this folder's lower content shows.
-    Opaque,
-    /// This name of the lower layers does not show.
-    Hide(&'a [u8]),
-    /// A mark of aufs that means nothing elsewhere.
-    Ignored,
+fn extract_entry(
+    tree: &mut Tree,
+    entry: &Entry,
+    content: &mut impl Read,
+) -> Result<(), UnpackError> {
+    let path = &clean(&entry.path)?;
+    // As in containerd, an entry for the root directory has no effect.
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+    let result = match (name.as_bytes().strip_prefix(b".wh."), entry.kind) {
+        (Some(b".wh..opq"), _) => tree.opaque(parent),
+        (Some(b"" | b"." | b".."), _) => return Err(escape(&entry.path)),
+        // Metadata of aufs.
+        (Some(name), _) if name.starts_with(b".wh.") => Ok(()),
+        (Some(name), _) => tree.whiteout(&parent.join(OsStr::from_bytes(name))),
+        (None, Kind::File) => {
+            let file = tree.file(path).map_err(io_error("unpack", path))?;
+            write_content(content, &file, entry, path)?;
+            entry.attributes.apply(&file)
+        }
+        (None, Kind::Directory) => tree.directory(path, &entry.attributes),
+        (None, Kind::Symlink) => tree.symlink(path, &entry.link, &entry.attributes),
+        (None, Kind::Hardlink) => tree.hardlink(path, &clean(&entry.link)?),
+        (None, Kind::Fifo) => tree.fifo(path, &entry.attributes),
+        // A container gets its own /dev.
+        (None, Kind::Device) => tree.skip_device(path),
+    };
+    result.map_err(io_error("unpack", path))
 }
 
-fn whiteout(place: &tree::Place) -> Option<Whiteout<'_>> {
-    let name = place.name()?.strip_prefix(b".wh.")?;
-    Some(match name {
-        b".wh..opq" => Whiteout::Opaque,
-        other if other.starts_with(b".wh.") => Whiteout::Ignored,
-        other => Whiteout::Hide(other),
-    })
+fn write_content(
+    content: &mut impl Read,
+    file: &File,
+    entry: &Entry,
+    path: &Path,
+) -> Result<(), UnpackError> {
+    const BUFFER_BYTES: u64 = 64 << 10;
+    let mut buffer = vec![0; entry.size.min(BUFFER_BYTES) as usize];
+    let mut written_to = 0;
+    for extent in &entry.extents {
+        for offset in extent.clone().step_by(BUFFER_BYTES as usize) {
+            let piece = &mut buffer[..(extent.end - offset).min(BUFFER_BYTES) as usize];
+            content.read_exact(piece).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => {
+                    UnpackError::Archive(format!("it ends within {path:?}"))
+                }
+                _ => stream::read_error(error, 0),
+            })?;
+            file.write_all_at(piece, offset).map_err(io_error("write", path))?;
+            written_to = extent.end;
+        }
+    }
+    if written_to < entry.size {
+        file.set_len(entry.size).map_err(io_error("write", path))?;
+    }
+    Ok(())
+}
+
+/// Makes an archive path relative to the root, and removes `.` and `..` lexically.
+fn clean(path: &[u8]) -> Result<PathBuf, UnpackError> {
+    let mut cleaned = PathBuf::new();
+    for name in path.split(|byte| *byte == b'/') {
+        match name {
+            b"" | b"." => {}
+            // The parent of "/" is "/".
+            b".." if cleaned.pop() || path.starts_with(b"/") => {}
+            name if name == b".." || name.contains(&0) => return Err(escape(path)),
+            name => cleaned.push(OsStr::from_bytes(name)),
+        }
+    }
+    Ok(cleaned)
+}
+
+fn escape(path: &[u8]) -> UnpackError {
+    UnpackError::Escape { path: String::from_utf8_lossy(path).into_owned() }
+}
+
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> UnpackError {
+    move |source| UnpackError::Io { action, path: path.display().to_string(), source }
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

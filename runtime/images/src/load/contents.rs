@@ -13,9 +13,10 @@ use serde::de::DeserializeOwned;
 use super::archive::Archive;
 use super::{LoadError, Offer, invalid, verify};
 use crate::config::Platform;
-use crate::manifest::{Configuration, Document, ImageDefaults, Manifest};
-use crate::pull::{CONFIGURATION_BYTES_MAX, LAYERS_MAX, MANIFEST_BYTES_MAX};
+use crate::manifest::{Configuration, DOCUMENTS_MAX, Document, ImageDefaults};
+use crate::pull::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX};
 use crate::reference::{Digest, Reference, ReferenceError};
+use crate::stack::LAYERS_MAX;
 
 /// All of them are named in one answer between machines.
 const NAMES_MAX: usize = 256;
@@ -113,15 +114,16 @@ fn docker(archive: &Archive) -> Result<Listed, LoadError> {
     struct Item {
         config: String,
         repo_tags: Option<Vec<String>>,
-        layers: Vec<String>,
+        layers: Option<Vec<String>>,
     }
     let list = archive.read("manifest.json", MANIFEST_BYTES_MAX)?;
     let mut listed = Listed::new();
     for Item { config, repo_tags, layers } in parse::<Vec<Item>>("manifest.json", &list)? {
+        let layers = layers.unwrap_or_default();
         if layers.len() > LAYERS_MAX {
             let count = layers.len();
             return Err(invalid(format!(
-                "an image has {count} layers; 1 to {LAYERS_MAX} are possible"
+                "an image has {count} layers; at most {LAYERS_MAX} are possible"
             )));
         }
         let entry = Entry::Docker { config: config.into(), layers: layers.into() };
@@ -146,13 +148,7 @@ impl Entry {
         platform: &Platform,
     ) -> Result<Found, LoadError> {
         let found = match self {
-            Self::Layout(digest) => {
-                let (chosen, manifest) = manifest(archive, &digest, platform)?;
-                let config = blob(archive, "config", &manifest.config.digest)?;
-                let layers =
-                    manifest.layers.into_iter().map(|it| (path(&it.digest), Some(it.digest)));
-                Found { digest, manifest: chosen, ..image(archive, &config, layers, platform)? }
-            }
+            Self::Layout(digest) => search(archive, digest, platform)?,
             Self::Docker { config, layers } => {
                 let bytes = archive.read(&config, CONFIGURATION_BYTES_MAX)?;
                 // `<digits>.json`, `blobs/sha256/<digits>` or `sha256:<digits>`
@@ -160,7 +156,10 @@ impl Entry {
                 if let Ok(expected) = format!("sha256:{}", digits.unwrap_or_default()).parse() {
                     verify("config", &expected, &Digest::of(&bytes))?;
                 }
-                image(archive, &bytes, layers.iter().map(|path| (path.clone(), None)), platform)?
+                if let Err(other) = configuration(&bytes)?.check_platform(platform) {
+                    return Err(invalid(format!("it is made for {other}, not for {platform}")));
+                }
+                image(archive, &bytes, layers.iter().map(|path| (path.clone(), None)))?
             }
         };
         name.digest().map(|expected| verify("manifest", expected, &found.digest)).transpose()?;
@@ -168,27 +167,43 @@ impl Entry {
     }
 }
 
-/// The manifest that a digest leads to, and its own digest.
-fn manifest(
-    archive: &Archive,
-    digest: &Digest,
-    platform: &Platform,
-) -> Result<(Digest, Manifest), LoadError> {
-    let document = |digest: &Digest| {
-        let read = Document::read(&blob(archive, "manifest", digest)?);
-        read.map_err(|reason| invalid(format!("manifest: {reason}")))
-    };
-    let index = match document(digest)? {
-        Document::Manifest(manifest) => return Ok((digest.clone(), manifest)),
-        Document::Index(index) => index,
-    };
-    let chosen = index.select(platform).ok_or_else(|| {
-        invalid(format!("it is made for {}, not for {platform}", index.platforms().join(", ")))
-    })?;
-    match document(chosen)? {
-        Document::Manifest(manifest) => Ok((chosen.clone(), manifest)),
-        Document::Index(_) => Err(invalid("an index leads to another index")),
+/// Searches a manifest or an index, depth first, for the best image for `platform`.
+fn search(archive: &Archive, digest: Digest, platform: &Platform) -> Result<Found, LoadError> {
+    let (mut pending, mut others) = (vec![(digest.clone(), false)], Vec::new());
+    for _ in 0..DOCUMENTS_MAX {
+        let Some((next, is_declared)) = pending.pop() else {
+            return Err(invalid(format!(
+                "it is made for {}, not for {platform}",
+                others.join(", ")
+            )));
+        };
+        let document = Document::read(&blob(archive, "manifest", &next)?);
+        match document.map_err(|reason| invalid(format!("manifest: {reason}")))? {
+            Document::Index(index) => {
+                let candidates = index.candidates(platform).into_iter().rev();
+                pending.extend(candidates.map(|it| (it.clone(), index.has_platform(it))));
+                others.extend(index.platforms());
+            }
+            Document::Manifest(manifest) => {
+                let config = blob(archive, "config", &manifest.config.digest)?;
+                // Cross-built images often have the right platform only in the index.
+                if !is_declared && let Err(other) = configuration(&config)?.check_platform(platform)
+                {
+                    others.push(other);
+                    continue;
+                }
+                let layers =
+                    manifest.layers.into_iter().map(|it| (path(&it.digest), Some(it.digest)));
+                return Ok(Found { digest, manifest: next, ..image(archive, &config, layers)? });
+            }
+        }
     }
+    Err(invalid(format!("no image for {platform} among its first {DOCUMENTS_MAX} manifests")))
+}
+
+fn configuration(bytes: &[u8]) -> Result<Configuration, LoadError> {
+    Configuration::read(bytes)
+        .map_err(|error| invalid(format!("its configuration cannot be read: {error}")))
 }
 
 /// An image that is known by its configuration.
@@ -196,23 +211,12 @@ fn image(
     archive: &Archive,
     config: &[u8],
     layers: impl ExactSizeIterator<Item = (String, Option<Digest>)>,
-    platform: &Platform,
 ) -> Result<Found, LoadError> {
-    #[derive(Deserialize)]
-    struct MadeFor {
-        os: String,
-        architecture: String,
-    }
-    // An archive is often of the machine that has built it.
-    let MadeFor { os, architecture } = parse("its configuration", config)?;
-    if os != platform.os || architecture != platform.architecture {
-        return Err(invalid(format!("it is made for {os}/{architecture}, not for {platform}")));
-    }
-    let Configuration { config: defaults, rootfs } = parse("its configuration", config)?;
+    let Configuration { config: defaults, rootfs, .. } = configuration(config)?;
     let (count, ids) = (layers.len(), rootfs.diff_ids.len());
-    if count != ids || !(1..=LAYERS_MAX).contains(&count) {
+    if count != ids || count > LAYERS_MAX {
         return Err(invalid(format!(
-            "it has {count} layers and its configuration {ids}; 1 to {LAYERS_MAX} are possible"
+            "it has {count} layers and its configuration {ids}; at most {LAYERS_MAX} are possible"
         )));
     }
     let layer = |((path, digest), diff_id)| Layer { path, digest, diff_id };

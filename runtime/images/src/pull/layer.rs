@@ -9,12 +9,11 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{Pull, PullError, blocking, neighbours};
-use crate::config::Limits;
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
 use crate::registry::{Endpoint, RegistryError};
-use crate::store::{Store, StoreError};
-use crate::unpack::{self, UnpackError, Unpacked};
+use crate::stack::{Stack, Unusable};
+use crate::store::StoreError;
 
 /// How an attempt at a download ended otherwise than well.
 enum Broken {
@@ -28,23 +27,19 @@ enum Broken {
     TooLong,
 }
 
-/// Why a layer that has arrived is not in the store.
-pub(crate) enum Unusable {
-    Layer(UnpackError),
-    Disk(StoreError),
-}
-
 impl Pull<'_> {
-    /// Makes sure that the layer is unpacked.
-    pub(super) async fn layer(
+    /// Downloads a layer unless it is stored. The lock is released before waiting for lower layers, or two pulls could deadlock.
+    pub(super) async fn fetch_layer(
         &self,
         endpoint: &Endpoint,
         layer: &Descriptor,
-        diff_id: &Digest,
-    ) -> Result<(), PullError> {
-        let alone = self.getting.hold(&layer.digest).await;
-        if self.has_whole(std::slice::from_ref(diff_id)).await? {
-            return Ok(());
+        stack: &Stack,
+        index: usize,
+    ) -> Result<Option<File>, PullError> {
+        let _alone = self.getting.hold(&layer.digest).await;
+        let stack = stack.clone();
+        if blocking(move || stack.has(index)).await.map_err(|source| self.disk(source))? {
+            return Ok(None);
         }
         let path = self.store.download(&layer.digest);
         if !neighbours::borrow(self.neighbours.unwrap_or_default(), layer, &path).await {
@@ -54,16 +49,31 @@ impl Pull<'_> {
             // Without it, others ask the registry.
             let _ = std::fs::hard_link(&path, self.store.packed(&layer.digest));
         }
-        let (store, limits, size) = (self.store.clone(), self.config.limits, layer.size);
-        let expected = diff_id.clone();
+        // Nothing was written for a blob of zero bytes.
+        let file = File::options().read(true).append(true).create(true).open(&path);
+        file.map(Some).map_err(|error| self.disk(StoreError::of("open the download", &path)(error)))
+    }
+
+    /// Unpacks and deletes a download. Returns its actual diff ID.
+    pub(super) async fn unpack_layer(
+        &self,
+        file: File,
+        layer: &Descriptor,
+        stack: &Stack,
+        index: usize,
+    ) -> Result<Digest, PullError> {
+        let alone = self.getting.hold(&layer.digest).await;
+        let (stack, limits, size) = (stack.clone(), self.config.limits, layer.size);
+        let path = self.store.download(&layer.digest);
         let unpacked = blocking(move || {
-            let unpacked = unpack_into(&store, &path, size, &expected, &limits);
+            let unpacked = stack.unpack(index, file, size, &limits);
+            let _ = std::fs::remove_file(path);
             // Nobody may begin with this layer before, even if the pull has been given up.
             drop(alone);
             unpacked
         });
         match unpacked.await {
-            Ok(actual) => self.verify("layer content (diff id)", diff_id, &actual),
+            Ok(actual) => Ok(actual),
             Err(Unusable::Disk(source)) => Err(self.disk(source)),
             Err(Unusable::Layer(source)) => Err(PullError::Unpack {
                 reference: self.reference.to_string(),
@@ -199,43 +209,4 @@ pub(super) fn read_begun(path: &Path) -> io::Result<(Sha256, u64)> {
             }
         }
     }
-}
-
-/// Unpacks a download into the store if its content is what it should be, and says what it is. The download is of no use any more
-/// in either case.
-fn unpack_into(
-    store: &Store,
-    download: &Path,
-    size: u64,
-    expected: &Digest,
-    limits: &Limits,
-) -> Result<Digest, Unusable> {
-    let result = File::open(download)
-        .map_err(|error| Unusable::Layer(UnpackError::Read(error)))
-        .and_then(|file| unpack_file(store, file, size, expected, limits));
-    let _ = std::fs::remove_file(download);
-    result
-}
-
-/// The same of a layer that is read from anywhere.
-pub(crate) fn unpack_file(
-    store: &Store,
-    file: impl Read,
-    size: u64,
-    expected: &Digest,
-    limits: &Limits,
-) -> Result<Digest, Unusable> {
-    let target = store.unpacking().map_err(Unusable::Disk)?;
-    let result = match unpack::unpack(file, size, &target, limits) {
-        Ok(Unpacked { diff_id, implied, .. }) if diff_id == *expected => store
-            .put_implied(expected, &implied)
-            .and_then(|()| store.adopt_layer(&target, expected))
-            .map(|()| diff_id)
-            .map_err(Unusable::Disk),
-        Ok(Unpacked { diff_id, .. }) => Ok(diff_id),
-        Err(error) => Err(Unusable::Layer(error)),
-    };
-    // Either the folder has its final name now, or nobody wants it.
-    let _ = std::fs::remove_dir_all(&target);
-    result
 }

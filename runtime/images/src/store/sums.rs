@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
 
@@ -116,7 +117,7 @@ fn sum(root: &Path) -> io::Result<Digest> {
             // A file is read once, whatever names it has: busybox has hundreds, and no limit counts the bytes of a link.
             let contents = match linked.get(&found.ino()) {
                 Some(known) => *known,
-                None => contents(&path, &mut buffer)?,
+                None => contents(&path, found.len(), &mut buffer)?,
             };
             if found.nlink() > 1 {
                 linked.insert(found.ino(), contents);
@@ -127,10 +128,26 @@ fn sum(root: &Path) -> io::Result<Digest> {
     Ok(Digest::from_bytes(&hash.finalize()))
 }
 
-fn contents(path: &Path, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
-    let (mut hash, mut file) = (Sha256::new(), File::open(path)?);
-    while let length @ 1.. = file.read(buffer)? {
-        hash.update(buffer.get(..length).unwrap_or_default());
+/// Holes are hashed by position and not read: a small layer can hold a sparse file of terabytes.
+fn contents(path: &Path, size: u64, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
+    let (mut hash, file) = (Sha256::new(), File::open(path)?);
+    let mut offset = 0;
+    while offset < size {
+        let hole = seek(&file, SeekFrom::Hole(offset))?;
+        seek(&file, SeekFrom::Start(offset))?;
+        let mut data = (&file).take(hole - offset);
+        while let length @ 1.. = data.read(buffer)? {
+            hash.update(buffer.get(..length).unwrap_or_default());
+        }
+        if hole >= size {
+            break;
+        }
+        offset = match seek(&file, SeekFrom::Data(hole)) {
+            Err(Errno::NXIO) => size,
+            next => next?,
+        };
+        hash.update(hole.to_le_bytes());
+        hash.update(offset.to_le_bytes());
     }
     Ok(hash.finalize().into())
 }

@@ -10,21 +10,22 @@ use crate::reference::Digest;
 /// A layer decompressed, as its first bytes say that it was compressed: what a registry says about the type is not needed. More than
 /// one gzip member or zstd frame is read to the end, as other runtimes do.
 pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>, UnpackError> {
-    const GZIP: &[u8] = &[0x1f, 0x8b];
-    const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
     let mut layer = BufReader::with_capacity(128 << 10, layer);
     let start = layer.fill_buf().map_err(UnpackError::Read)?;
-    if start.starts_with(GZIP) {
-        return Ok(Box::new(flate2::bufread::MultiGzDecoder::new(layer)));
+    match start {
+        [0x1f, 0x8b, 0x08, ..] => Ok(Box::new(flate2::bufread::MultiGzDecoder::new(layer))),
+        // A zstd stream may start with a skippable frame (RFC 8878, 3.1.2).
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            let mut decoder =
+                zstd::stream::read::Decoder::with_buffer(layer).map_err(UnpackError::Read)?;
+            // A frame may ask for a window as large as it likes; 128 MiB is what zstd's own tool allows.
+            decoder.window_log_max(27).map_err(UnpackError::Read)?;
+            Ok(Box::new(decoder))
+        }
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Err(UnpackError::Compression("xz")),
+        [b'B', b'Z', b'h', _, b'1', b'A', b'Y', b'&', ..] => Err(UnpackError::Compression("bzip2")),
+        _ => Ok(Box::new(layer)),
     }
-    if start.starts_with(ZSTD) {
-        let mut decoder =
-            zstd::stream::read::Decoder::with_buffer(layer).map_err(UnpackError::Read)?;
-        // A frame may ask for a window as large as it likes; 128 MiB is what zstd's own tool allows.
-        decoder.window_log_max(27).map_err(UnpackError::Read)?;
-        return Ok(Box::new(decoder));
-    }
-    Ok(Box::new(layer))
 }
 
 /// Counts and hashes what is read, and ends with an error where more than allowed comes.

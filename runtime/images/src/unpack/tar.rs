@@ -1,13 +1,20 @@
-//! Reads a tar archive entry by entry. The `tar` crate knows the header's fields; the walk over entries is our own, because an image's
-//! long names and pax records must not be read into memory at whatever length they claim, and because extended attributes
-//! are binary, newlines included.
+//! A tar reader that accepts what Go's `archive/tar`, and so containerd, accepts: V7, ustar, star, pax and GNU archives.
+//!
+//! The `tar` crate supplies only the header layout. Its reader does not bound long names and pax records, splits binary extended
+//! attributes at newlines, and does not read pax sparse files.
+
+mod sparse;
 
 use std::io::{self, Read};
+use std::ops::Range;
 
-use tar::{EntryType, Header};
+use rustix::fs::Timespec;
+use tar::Header;
 
 use super::UnpackError;
+use super::attributes::Attributes;
 use super::stream::read_error;
+use sparse::Sparse;
 
 const BLOCK: usize = 512;
 
@@ -21,7 +28,7 @@ const PAX_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     File,
-    Folder,
+    Directory,
     Symlink,
     Hardlink,
     Fifo,
@@ -35,14 +42,11 @@ pub(super) struct Entry {
     /// Target of a link; empty otherwise.
     pub(super) link: Vec<u8>,
     pub(super) kind: Kind,
-    /// Permission bits with set-user-id, set-group-id and sticky.
-    pub(super) mode: u32,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
-    pub(super) mtime_seconds: i64,
-    pub(super) mtime_nanoseconds: u32,
+    pub(super) attributes: Attributes,
+    /// The size of a regular file, including holes.
     pub(super) size: u64,
-    pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The ranges of the file that the content fills, in order.
+    pub(super) extents: Vec<Range<u64>>,
 }
 
 /// A tar archive being read.
@@ -62,6 +66,7 @@ struct Overrides {
     uid: Option<u32>,
     gid: Option<u32>,
     mtime: Option<(i64, u32)>,
+    sparse: Option<Sparse>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -83,29 +88,52 @@ impl<R: Read> Archive<R> {
         let mut overrides = Overrides::default();
         loop {
             let Some(header) = self.header()? else { return Ok(None) };
-            let size = header.entry_size().map_err(|error| damaged(error.to_string()))?;
-            match header.entry_type() {
-                EntryType::GNULongName => overrides.path = Some(self.name(size)?),
-                EntryType::GNULongLink => overrides.link = Some(self.name(size)?),
-                EntryType::XHeader => overrides.read(&self.small(size, PAX_BYTES_MAX)?)?,
-                // Global records carry comments; git archives have one.
-                EntryType::XGlobalHeader => drop(self.small(size, PAX_BYTES_MAX)?),
-                kind => {
-                    let entry = overrides.apply(&header, kind_of(kind)?, size)?;
-                    self.begin(entry.size);
-                    return Ok(Some(entry));
-                }
+            let size = field(&header_path(&header), "size", &header.as_old().size)?;
+            match header.entry_type().as_byte() {
+                b'L' => overrides.path = Some(self.name(size)?),
+                b'K' => overrides.link = Some(self.name(size)?),
+                b'x' => overrides.read(&self.small(size, PAX_BYTES_MAX)?)?,
+                // Global pax records, which containerd ignores too, and GNU volume labels.
+                b'g' | b'V' => drop(self.small(size, PAX_BYTES_MAX)?),
+                _ => return self.entry(&header, size, overrides).map(Some),
             }
         }
     }
 
-    /// Leaves the rest of the current entry's content.
+    fn entry(
+        &mut self,
+        header: &Header,
+        size: u64,
+        mut overrides: Overrides,
+    ) -> Result<Entry, UnpackError> {
+        let (flag, mut sparse) = (header.entry_type().as_byte(), overrides.sparse.take());
+        let path = sparse.as_mut().and_then(|sparse| sparse.name.take());
+        let path = path.or(overrides.path.take()).unwrap_or_else(|| header_path(header));
+        let link = overrides.link.take();
+        let link = link.unwrap_or_else(|| until_nul(&header.as_old().linkname).to_vec());
+        let kind = kind_of(flag, &path)?;
+        // Links, devices, directories and FIFOs have no content, whatever their size field holds.
+        let size = if matches!(flag, b'1'..=b'6') { 0 } else { overrides.size.unwrap_or(size) };
+        let bad_map = || invalid(&path, "sparse map");
+        if flag == b'S' {
+            sparse = Some(Sparse::old_gnu(header, &mut self.inner).ok_or_else(bad_map)?);
+        }
+        self.begin(size);
+        let (size, extents) = match sparse {
+            Some(sparse) => sparse.layout(self).ok_or_else(bad_map)?,
+            None => (size, std::iter::once(0..size).collect()),
+        };
+        let attributes = overrides.attributes(header, &path)?;
+        Ok(Entry { path, link, kind, attributes, size, extents })
+    }
+
+    /// Skips the rest of the current entry's content. The last entry may lack its padding, as `umoci insert` writes it.
     pub(super) fn skip_content(&mut self) -> Result<(), UnpackError> {
-        let rest = self.content + self.padding;
+        let (content, rest) = (self.content, self.content.saturating_add(self.padding));
         (self.content, self.padding) = (0, 0);
         let skipped = io::copy(&mut (&mut self.inner).take(rest), &mut io::sink());
         match skipped.map_err(|error| read_error(error, 0))? {
-            skipped if skipped == rest => Ok(()),
+            skipped if skipped >= content => Ok(()),
             _ => Err(damaged("it ends within an entry")),
         }
     }
@@ -133,23 +161,18 @@ impl<R: Read> Archive<R> {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let sum: u32 = bytes
-            .iter()
-            .enumerate()
-            .map(|(at, byte)| if (148..156).contains(&at) { 32 } else { u32::from(*byte) })
-            .sum();
-        match header.cksum() {
-            Ok(expected) if expected == sum => Ok(Some(header)),
+        let summed = || bytes[..148].iter().chain(&[b' '; 8]).chain(&bytes[156..]);
+        let unsigned: i32 = summed().map(|byte| i32::from(*byte)).sum();
+        // Some old implementations add signed bytes.
+        let signed = || summed().map(|byte| i32::from(*byte as i8)).sum::<i32>();
+        match numeric_field::<i32>(&header.as_old().cksum) {
+            Some(expected) if expected == unsigned || expected == signed() => Ok(Some(header)),
             _ => Err(damaged("a header's checksum is wrong")),
         }
     }
 
     fn name(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
-        let mut name = self.small(size, NAME_BYTES_MAX)?;
-        while name.last() == Some(&0) {
-            name.pop();
-        }
-        Ok(name)
+        Ok(until_nul(&self.small(size, NAME_BYTES_MAX)?).to_vec())
     }
 
     /// The whole content of a small entry.
@@ -179,26 +202,64 @@ impl<R: Read> Read for Archive<R> {
     }
 }
 
-fn kind_of(kind: EntryType) -> Result<Kind, UnpackError> {
-    Ok(match kind {
-        EntryType::Regular | EntryType::Continuous => Kind::File,
-        EntryType::Directory => Kind::Folder,
-        EntryType::Symlink => Kind::Symlink,
-        EntryType::Link => Kind::Hardlink,
-        EntryType::Fifo => Kind::Fifo,
-        EntryType::Block | EntryType::Char => Kind::Device,
-        other => {
-            return Err(damaged(format!(
-                "entries of type {:?} are not known",
-                char::from(other.as_byte())
-            )));
-        }
+fn kind_of(flag: u8, path: &[u8]) -> Result<Kind, UnpackError> {
+    Ok(match flag {
+        // V7 archives mark a directory by its name only.
+        b'0' if path.ends_with(b"/") => Kind::Directory,
+        b'0' | b'7' | b'S' => Kind::File,
+        b'1' => Kind::Hardlink,
+        b'2' => Kind::Symlink,
+        b'3' | b'4' => Kind::Device,
+        b'5' | b'D' => Kind::Directory,
+        b'6' => Kind::Fifo,
+        other => return Err(invalid(path, &format!("type {:?}", char::from(other)))),
     })
+}
+
+/// The name field, after the prefix field of ustar and star.
+fn header_path(header: &Header) -> Vec<u8> {
+    let bytes = header.as_bytes();
+    let prefix_end = if bytes.ends_with(b"tar\0") { 476 } else { 500 };
+    let (name, prefix) = (until_nul(&bytes[..100]), until_nul(&bytes[345..prefix_end]));
+    if bytes[257..].starts_with(b"ustar\0") && !prefix.is_empty() {
+        [prefix, name].join(&b'/')
+    } else {
+        name.to_vec()
+    }
+}
+
+fn until_nul(bytes: &[u8]) -> &[u8] {
+    bytes.split(|byte| *byte == 0).next().unwrap_or_default()
+}
+
+/// A number in a header: octal with optional padding, or GNU's signed base 256. A blank field is zero.
+fn numeric_field<T: TryFrom<i128>>(bytes: &[u8]) -> Option<T> {
+    let value = match bytes {
+        [first @ 0x80..=0xff, rest @ ..] => {
+            let high = i128::from(first & 0x3f) - i128::from(first & 0x40);
+            rest.iter().fold(high, |value, byte| value * 256 + i128::from(*byte))
+        }
+        _ => match bytes.split(|byte| matches!(byte, 0 | b' ')).find(|part| !part.is_empty()) {
+            Some(digits) => i128::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()?,
+            None => 0,
+        },
+    };
+    T::try_from(value).ok()
+}
+
+fn field<T: TryFrom<i128>>(path: &[u8], name: &str, bytes: &[u8]) -> Result<T, UnpackError> {
+    numeric_field(bytes).ok_or_else(|| invalid(path, name))
+}
+
+fn invalid(path: &[u8], what: &str) -> UnpackError {
+    damaged(format!("{:?} has an invalid {what}", String::from_utf8_lossy(path)))
 }
 
 impl Overrides {
     /// Reads pax records: `<length> <key>=<value>\n`, where the length counts all of the record.
     fn read(&mut self, mut records: &[u8]) -> Result<(), UnpackError> {
+        // Consecutive pax headers must not accumulate without a bound.
+        self.xattrs.clear();
         let bad = || damaged("a pax record is malformed");
         while !records.is_empty() {
             let space = records.iter().position(|byte| *byte == b' ').ok_or_else(bad)?;
@@ -208,14 +269,19 @@ impl Overrides {
             let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(bad)?;
             let (key, value) =
                 (record.get(..equals).ok_or_else(bad)?, record.get(equals + 1..).ok_or_else(bad)?);
-            self.take(key, value).ok_or_else(bad)?;
+            self.take(key, value).ok_or_else(|| invalid(key, "value in a pax record"))?;
             records = records.get(length..).unwrap_or_default();
         }
         Ok(())
     }
 
     fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
+            self.xattrs.push((name.to_vec(), value.to_vec()));
+        }
         match key {
+            // An empty value leaves the header's field in effect.
+            _ if value.is_empty() => {}
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),
             b"size" => self.size = Some(number(value)?),
@@ -223,52 +289,25 @@ impl Overrides {
             b"gid" => self.gid = Some(number(value)?),
             b"mtime" => self.mtime = Some(pax_time(value)?),
             key => {
-                if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
-                    self.xattrs.push((name.to_vec(), value.to_vec()));
-                }
-                // A sparse file's content is a map and pieces; taking it for the content would be wrong.
-                if key.starts_with(b"GNU.sparse.") {
-                    return None;
+                if let Some(key) = key.strip_prefix(b"GNU.sparse.") {
+                    self.sparse.get_or_insert_default().record(key, value)?;
                 }
             }
         }
         Some(())
     }
 
-    fn apply(self, header: &Header, kind: Kind, header_size: u64) -> Result<Entry, UnpackError> {
+    fn attributes(self, header: &Header, path: &[u8]) -> Result<Attributes, UnpackError> {
         let old = header.as_old();
-        let field = |bytes: &[u8], value: io::Result<u64>| match value {
-            // Some writers leave out what does not matter to them.
-            Err(_) if bytes.iter().all(|byte| matches!(byte, 0 | b' ')) => Ok(0),
-            value => value.map_err(|error| damaged(error.to_string())),
-        };
-        let small =
-            |number: u64| u32::try_from(number).map_err(|_| damaged("a number is too large"));
-        let path = self.path.unwrap_or_else(|| header.path_bytes().into_owned());
-        let link = self.link.unwrap_or_else(|| {
-            header.link_name_bytes().map(std::borrow::Cow::into_owned).unwrap_or_default()
-        });
-        // Old archives mark a folder by its name only.
-        let kind = if kind == Kind::File && path.ends_with(b"/") { Kind::Folder } else { kind };
-        let (mtime_seconds, mtime_nanoseconds) = match self.mtime {
+        let (tv_sec, nanoseconds) = match self.mtime {
             Some(time) => time,
-            None => (
-                i64::try_from(field(&old.mtime, header.mtime())?)
-                    .map_err(|_| damaged("a time is out of range"))?,
-                0,
-            ),
+            None => (field(path, "mtime", &old.mtime)?, 0),
         };
-        let size = if kind == Kind::File { self.size.unwrap_or(header_size) } else { header_size };
-        Ok(Entry {
-            path,
-            link,
-            kind,
-            mode: small(field(&old.mode, header.mode().map(u64::from))?)? & 0o7777,
-            uid: self.uid.map_or_else(|| field(&old.uid, header.uid()).and_then(small), Ok)?,
-            gid: self.gid.map_or_else(|| field(&old.gid, header.gid()).and_then(small), Ok)?,
-            mtime_seconds,
-            mtime_nanoseconds,
-            size,
+        Ok(Attributes {
+            mode: (field::<i64>(path, "mode", &old.mode)? & 0o7777) as u32,
+            uid: self.uid.map_or_else(|| field(path, "uid", &old.uid), Ok)?,
+            gid: self.gid.map_or_else(|| field(path, "gid", &old.gid), Ok)?,
+            mtime: Timespec { tv_sec, tv_nsec: nanoseconds.into() },
             xattrs: self.xattrs,
         })
     }
@@ -321,7 +360,7 @@ mod tests {
             b"0 a=b\n",
             b"6 ab\n",
             b"-1 a=b\n",
-            b"26 GNU.sparse.name=secret\n",
+            b"26 GNU.sparse.size=twelve\n",
         ] {
             assert!(Overrides::default().read(bad).is_err(), "{:?}", String::from_utf8_lossy(bad));
         }

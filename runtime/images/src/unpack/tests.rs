@@ -20,14 +20,14 @@ const LIMITS: Limits = Limits {
 };
 
 /// A layer being written. Names are put into headers as they are, which no honest tool would do.
-struct Layer(Builder<Vec<u8>>);
+pub(crate) struct Layer(Builder<Vec<u8>>);
 
 impl Layer {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Builder::new(Vec::new()))
     }
 
-    fn entry(
+    pub(crate) fn entry(
         mut self,
         kind: EntryType,
         path: &str,
@@ -50,32 +50,32 @@ impl Layer {
         self
     }
 
-    fn file(self, path: &str, content: &str) -> Self {
+    pub(crate) fn file(self, path: &str, content: &str) -> Self {
         self.entry(EntryType::Regular, path, "", content.as_bytes(), |_| {})
     }
 
-    fn folder(self, path: &str) -> Self {
+    pub(crate) fn folder(self, path: &str) -> Self {
         self.entry(EntryType::Directory, path, "", b"", |_| {})
     }
 
-    fn link(self, kind: EntryType, path: &str, target: &str) -> Self {
+    pub(crate) fn link(self, kind: EntryType, path: &str, target: &str) -> Self {
         self.entry(kind, path, target, b"", |_| {})
     }
 
-    fn symlink(self, path: &str, target: &str) -> Self {
+    pub(crate) fn symlink(self, path: &str, target: &str) -> Self {
         self.link(EntryType::Symlink, path, target)
     }
 
-    fn pax(self, records: &[u8]) -> Self {
+    pub(crate) fn pax(self, records: &[u8]) -> Self {
         self.entry(EntryType::XHeader, "pax", "", records, |_| {})
     }
 
-    fn bytes(self) -> Vec<u8> {
+    pub(crate) fn bytes(self) -> Vec<u8> {
         self.0.into_inner().unwrap()
     }
 }
 
-fn pax_record(key: &str, value: &[u8]) -> Vec<u8> {
+pub(crate) fn pax_record(key: &str, value: &[u8]) -> Vec<u8> {
     let mut length = key.len() + value.len() + 3;
     while length != key.len() + value.len() + 3 + length.to_string().len() {
         length = key.len() + value.len() + 3 + length.to_string().len();
@@ -103,7 +103,7 @@ impl Sandbox {
     }
 
     fn unpack(&self, bytes: &[u8]) -> Result<Unpacked, UnpackError> {
-        let result = unpack(bytes, bytes.len() as u64, &self.layer(), &LIMITS);
+        let result = unpack(bytes, bytes.len() as u64, &self.layer(), &[], &LIMITS);
         let outside: Vec<_> = fs::read_dir(self.0.path().join("outside"))
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
@@ -111,11 +111,13 @@ impl Sandbox {
         assert_eq!(outside, ["secret"], "the layer wrote outside");
         assert_eq!(fs::read_to_string(self.0.path().join("outside/secret")).unwrap(), "secret");
         assert_eq!(fs::read_dir(self.0.path()).unwrap().count(), 2);
+        assert_eq!(fs::metadata(self.0.path().join("outside/secret")).unwrap().nlink(), 1);
+        assert!(!merged::is_opaque(&self.0.path().join("outside")));
         result
     }
 }
 
-fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
+pub(crate) fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
     let mut value = vec![0; 256];
     let length = rustix::fs::getxattr(path, name, &mut value[..]).ok()?;
     value.truncate(length);
@@ -148,7 +150,7 @@ fn everything_about_a_file_is_kept() {
     let bytes = layer.bytes();
     let unpacked = sandbox.unpack(&bytes).unwrap();
     let (diff_id, length) = (Digest::of(&bytes), bytes.len() as u64);
-    assert_eq!(unpacked, Unpacked { diff_id, bytes: length, implied: Vec::new() });
+    assert_eq!(unpacked, Unpacked { diff_id, bytes: length, depends_on_lower: false });
     let root = sandbox.layer();
     let su = fs::metadata(root.join("usr/su")).unwrap();
     assert_eq!(
@@ -167,59 +169,6 @@ fn everything_about_a_file_is_kept() {
     let noted = fs::metadata(noted).unwrap();
     assert_eq!((noted.mtime(), noted.mtime_nsec()), (1_234_567_890, 987_654_321));
     assert!(fs::metadata(root.join("usr/pipe")).unwrap().file_type().is_fifo());
-}
-
-#[test]
-fn whiteouts_become_overlayfs_s() {
-    let layer = Layer::new()
-        .file("a/.wh.gone", "")
-        .file("b/.wh..wh..opq", "")
-        .file("b/new", "x")
-        .file(".wh.folder", "")
-        .file("folder/inside", "made again")
-        .file("again/x", "")
-        .file(".wh.again", "")
-        .file(".wh.late", "")
-        .folder("late/")
-        .file("kept", "this layer's own")
-        .file(".wh.kept", "")
-        .file(".wh..wh.plnk", "")
-        .folder(".wh..wh.orph/");
-    let sandbox = Sandbox::new();
-    sandbox.unpack(&layer.bytes()).unwrap_err();
-    // A file cannot be made through a whiteout; the folder's own entry has to come first, as tools write it.
-    let layer = Layer::new()
-        .file("a/.wh.gone", "")
-        .file("b/.wh..wh..opq", "")
-        .file("b/new", "x")
-        .file("again/x", "")
-        .file(".wh.again", "")
-        .file(".wh.late", "")
-        .folder("late/")
-        .file("kept", "this layer's own")
-        .file(".wh.kept", "")
-        .file(".wh..wh.plnk", "")
-        .folder(".wh..wh.orph/");
-    let sandbox = Sandbox::new();
-    sandbox.unpack(&layer.bytes()).unwrap();
-    let root = sandbox.layer();
-    let gone = fs::symlink_metadata(root.join("a/gone")).unwrap();
-    assert!(gone.file_type().is_char_device() && gone.rdev() == 0);
-    for folder in ["b", "again", "late"] {
-        assert_eq!(
-            attribute(&root.join(folder), "trusted.overlay.opaque").as_deref(),
-            Some(&b"y"[..]),
-            "{folder}"
-        );
-    }
-    assert_eq!(attribute(&root.join("a"), "trusted.overlay.opaque"), None);
-    assert_eq!(fs::read_to_string(root.join("kept")).unwrap(), "this layer's own");
-    let mut names: Vec<_> = fs::read_dir(&root)
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .collect();
-    names.sort();
-    assert_eq!(names, ["a", "again", "b", "kept", "late"]);
 }
 
 #[test]
@@ -247,37 +196,9 @@ fn every_way_out_is_refused_by_name() {
         ("climbing path", Layer::new().file("../outside/x", "")),
         ("hidden climb", Layer::new().file("a/../../outside/x", "")),
         ("climb as a folder", Layer::new().folder("..")),
-        ("relative link, then through it", Layer::new().symlink("l", "../outside").file("l/x", "")),
-        (
-            "absolute link, then through it",
-            Layer::new().symlink("l", "/tmp").file("l/podium-escape", ""),
-        ),
-        (
-            "link to a link",
-            Layer::new().symlink("a", "..").symlink("b", "a/outside").file("b/x", ""),
-        ),
-        ("link to itself", Layer::new().symlink("a", "a").file("a/x", "")),
-        ("folder over a link", Layer::new().symlink("l", "../outside").folder("l/inner/")),
         ("hard link to outside", Layer::new().link(EntryType::Link, "x", "../outside/secret")),
-        (
-            "absolute hard link through a link",
-            Layer::new().symlink("l", "../outside").link(EntryType::Link, "x", "/l/secret"),
-        ),
-        (
-            "hard link through a link",
-            Layer::new().symlink("l", "../outside").link(EntryType::Link, "x", "l/secret"),
-        ),
-        (
-            "whiteout through a link",
-            Layer::new().symlink("l", "../outside").file("l/.wh.secret", ""),
-        ),
-        (
-            "opaque through a link",
-            Layer::new().symlink("l", "../outside").file("l/.wh..wh..opq", ""),
-        ),
         ("whiteout of nothing", Layer::new().file("a/.wh.", "")),
         ("whiteout of the parent", Layer::new().file("a/.wh...", "")),
-        ("empty path", Layer::new().pax(&pax_record("path", b"")).file("x", "")),
         ("pax path", Layer::new().pax(&pax_record("path", b"../outside/x")).file("x", "")),
         (
             "pax link path",
@@ -299,7 +220,27 @@ fn every_way_out_is_refused_by_name() {
         let result = Sandbox::new().unpack(&layer.bytes());
         assert!(matches!(result, Err(UnpackError::Escape { .. })), "{name}: {result:?}");
     }
-    assert!(!Path::new("/tmp/podium-escape").exists());
+}
+
+#[test]
+fn symlinks_resolve_inside_the_layer() {
+    for is_absolute in [false, true] {
+        let sandbox = Sandbox::new();
+        let outside = sandbox.0.path().join("outside");
+        let target = if is_absolute { outside.to_str().unwrap() } else { "../outside" };
+        let linked = || Layer::new().symlink("first", target).symlink("l", "first");
+        let layer = linked().file("l/x", "").folder("l/inner/").file("l/.wh.secret", "");
+        sandbox.unpack(&layer.file("l/.wh..wh..opq", "").bytes()).unwrap();
+        let inside = sandbox.layer().join(target.trim_start_matches(['.', '/']));
+        assert!(inside.join("x").is_file() && inside.join("inner").is_dir());
+        let error = sandbox.unpack(&linked().link(EntryType::Link, "x", "l/secret").bytes());
+        assert_eq!(
+            crate::pull::chain(&error.unwrap_err()),
+            r#"cannot unpack "x": hard link target "l/secret" is in neither this layer nor a lower one"#
+        );
+    }
+    let error = Sandbox::new().unpack(&Layer::new().symlink("a", "a").file("a/x", "").bytes());
+    assert!(crate::pull::chain(&error.unwrap_err()).contains("Too many levels of symbolic links"));
 }
 
 #[test]
@@ -314,22 +255,9 @@ fn absolute_names_mean_the_layers_root() {
     sandbox.unpack(&layer.bytes()).unwrap();
     let folder = sandbox.layer().join("outside");
     assert_eq!(fs::read_to_string(folder.join("again")).unwrap(), "content");
-    assert!(fs::symlink_metadata(folder.join("secret")).unwrap().file_type().is_char_device());
     // What is not in the layer cannot be linked to, whatever the machine has there.
     let outside = Layer::new().link(EntryType::Link, "x", "/etc/passwd");
     assert!(Sandbox::new().unpack(&outside.bytes()).is_err());
-}
-
-#[test]
-fn folders_that_are_not_listed_are_told() {
-    let layer = Layer::new()
-        .file("tmp/x", "")
-        .file("a/b/c", "")
-        .folder("a/")
-        .file("gone/x", "")
-        .file("gone", "");
-    let unpacked = Sandbox::new().unpack(&layer.bytes()).unwrap();
-    assert_eq!(unpacked.implied, [b"a/b".to_vec(), b"tmp".to_vec()]);
 }
 
 #[test]
@@ -342,22 +270,20 @@ fn file_takes_a_links_place_instead_of_following_it() {
 }
 
 #[test]
-fn devices_and_sparse_and_unknown_entries_are_refused() {
-    for kind in [EntryType::Char, EntryType::Block] {
-        let device = Layer::new().entry(kind, "dev/mem", "", b"", |header| {
-            header.set_device_major(1).unwrap();
-            header.set_device_minor(1).unwrap();
-        });
-        let error = Sandbox::new().unpack(&device.bytes()).unwrap_err();
-        assert_eq!(error.to_string(), "\"dev/mem\" is a device, which images may not contain");
+fn invalid_entries_are_reported_by_name() {
+    let error = |layer: Layer| Sandbox::new().unpack(&layer.bytes()).unwrap_err().to_string();
+    for map in ["0,1", "0,3", "9,2", "4,1,2,1", "0,2,4", "18446744073709551615,2"] {
+        let records =
+            [pax_record("GNU.sparse.size", b"10"), pax_record("GNU.sparse.map", map.as_bytes())];
+        let error = error(Layer::new().pax(&records.concat()).file("x", "ab"));
+        assert!(error.ends_with(r#""x" has an invalid sparse map"#), "{map}: {error}");
     }
-    // Character device 0:0 would be a whiteout that the layer's digest does not show.
-    let hidden = Layer::new().entry(EntryType::Char, "etc", "", b"", |_| {});
-    assert!(matches!(Sandbox::new().unpack(&hidden.bytes()), Err(UnpackError::Device { .. })));
-    let sparse = Layer::new().pax(&pax_record("GNU.sparse.major", b"1")).file("x", "");
-    assert!(matches!(Sandbox::new().unpack(&sparse.bytes()), Err(UnpackError::Archive(_))));
-    let unknown = Layer::new().entry(EntryType::new(b'Z'), "x", "", b"", |_| {});
-    assert!(matches!(Sandbox::new().unpack(&unknown.bytes()), Err(UnpackError::Archive(_))));
+    let unknown = Layer::new().link(EntryType::new(b'Z'), "x", "");
+    assert!(error(unknown).ends_with(r#""x" has an invalid type 'Z'"#));
+    let owner =
+        Layer::new().entry(EntryType::Regular, "x", "", b"", |header| header.set_uid(1 << 32));
+    assert!(error(owner).ends_with(r#""x" has an invalid uid"#));
+    assert!(matches!(Sandbox::new().unpack(b"\xfd7zXZ\0"), Err(UnpackError::Compression("xz"))));
 }
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
@@ -371,7 +297,10 @@ fn all_compressions_give_the_same_layer() {
     let plain = Layer::new().file("x", &"content ".repeat(1000)).bytes();
     let (first, second) = plain.split_at(1000);
     let members = [gzip(first), gzip(second)].concat();
-    for packed in [plain.clone(), gzip(&plain), members, zstd::encode_all(&plain[..], 3).unwrap()] {
+    let zstd = zstd::encode_all(&plain[..], 3).unwrap();
+    let skippable = b"\x50\x2a\x4d\x18\x01\0\0\0x";
+    let framed = [skippable, &zstd[..], skippable].concat();
+    for packed in [plain.clone(), gzip(&plain), members, zstd, framed] {
         let sandbox = Sandbox::new();
         assert_eq!(sandbox.unpack(&packed).unwrap().diff_id, Digest::of(&plain));
         assert_eq!(fs::read_to_string(sandbox.layer().join("x")).unwrap().len(), 8000);

@@ -389,7 +389,7 @@ async fn image_may_have_the_same_layer_twice() {
     let image =
         TestImage::default().with_layer(&empty, gzip(&empty)).with_layer(&empty, gzip(&empty));
     registry.publish("empty", "1", &image);
-    assert_eq!(Machine::of(&registry).pull("k8s.gcr.io/empty:1").await.unwrap().layers.len(), 2);
+    assert_eq!(Machine::of(&registry).pull("k8s.gcr.io/empty:1").await.unwrap().layers.len(), 1);
 }
 
 #[tokio::test]
@@ -412,9 +412,7 @@ async fn folder_that_a_layer_leaves_out_is_as_below() {
         .iter()
         .map(|layer| fs::metadata(layer.join("tmp")).unwrap().permissions().mode() & 0o7777)
         .collect();
-    assert_eq!(modes, [0o1777, 0o755, 0o1777], "overlayfs shows the first");
-    assert_eq!(names(&image.layers[0]), ["tmp"]);
-    assert_eq!(names(image.layers[0].join("tmp")), Vec::<String>::new());
+    assert_eq!(modes, [0o1777, 0o1777]);
     assert_eq!(machine.images.get(&image.reference), Some(image));
     machine.images.collect(|_| BTreeSet::new()).await.unwrap();
     for folder in ["layers", "implied"] {

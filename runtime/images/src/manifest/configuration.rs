@@ -1,0 +1,184 @@
+//! The image configuration, parsed as leniently as Go's `encoding/json` parses it for other runtimes: keys match in any case, `null`
+//! means empty, the last of duplicate keys wins, and invalid UTF-8 is replaced.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+
+use serde::de::{DeserializeOwned, Error as _, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::ImagePlatform;
+use crate::config::Platform;
+use crate::reference::Digest;
+
+/// The parts of an image configuration that Podium uses.
+#[derive(Debug, Default)]
+pub(crate) struct Configuration {
+    pub(crate) config: Option<ImageDefaults>,
+    pub(crate) rootfs: RootFs,
+    platform: ImagePlatform,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct RootFs {
+    pub(crate) diff_ids: Vec<Digest>,
+}
+
+/// An image's default settings for its containers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageDefaults {
+    /// The executable and its first arguments.
+    pub entrypoint: Vec<String>,
+    /// Further arguments, or the whole command if there is no entrypoint.
+    pub cmd: Vec<String>,
+    /// `NAME=value` each.
+    pub env: Vec<String>,
+    /// `user[:group]`, names or numbers; empty means root.
+    pub user: String,
+    /// Empty means `/`.
+    pub working_dir: String,
+    /// `SIGTERM`, `TERM` or a number; empty means SIGTERM.
+    pub stop_signal: String,
+    /// Paths that are meant to be volumes.
+    pub volumes: BTreeMap<String, serde_json::Value>,
+    /// `port/protocol` each.
+    pub exposed_ports: BTreeMap<String, serde_json::Value>,
+}
+
+impl Configuration {
+    /// Parses a configuration. The error names the field.
+    pub(crate) fn read(bytes: &[u8]) -> Result<Self, String> {
+        let parsed = serde_json::from_str(&String::from_utf8_lossy(bytes));
+        parsed.map(|Lenient(configuration)| configuration).map_err(|error| error.to_string())
+    }
+
+    /// Fails with the image's `os/architecture` if it names another platform.
+    pub(crate) fn check_platform(&self, platform: &Platform) -> Result<(), String> {
+        if self.platform.matches(platform) { Ok(()) } else { Err(self.platform.to_string()) }
+    }
+}
+
+/// A struct that is parsed one field at a time.
+trait Fields: Default {
+    /// Consumes the value of `key`, which is in lower case.
+    fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error>;
+}
+
+impl Fields for Configuration {
+    fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
+        match key {
+            "config" => self.config = Some(value::<Lenient<ImageDefaults>, M>(map)?.0),
+            "rootfs" => Lenient(self.rootfs) = value(map)?,
+            "os" => self.platform.os = value(map)?,
+            "architecture" => self.platform.architecture = value(map)?,
+            _ => IgnoredAny = map.next_value()?,
+        }
+        Ok(())
+    }
+}
+
+impl Fields for RootFs {
+    fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
+        match key {
+            "diff_ids" => self.diff_ids = value(map)?,
+            _ => IgnoredAny = map.next_value()?,
+        }
+        Ok(())
+    }
+}
+
+impl Fields for ImageDefaults {
+    fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
+        match key {
+            "entrypoint" => self.entrypoint = strings(map)?,
+            "cmd" => self.cmd = strings(map)?,
+            "env" => self.env = strings(map)?,
+            "user" => self.user = value(map)?,
+            "workingdir" => self.working_dir = value(map)?,
+            "stopsignal" => self.stop_signal = value(map)?,
+            "volumes" => self.volumes = value(map)?,
+            "exposedports" => self.exposed_ports = value(map)?,
+            _ => IgnoredAny = map.next_value()?,
+        }
+        Ok(())
+    }
+}
+
+fn value<'de, T: DeserializeOwned + Default, M: MapAccess<'de>>(
+    map: &mut M,
+) -> Result<T, M::Error> {
+    Ok(map.next_value::<Option<T>>()?.unwrap_or_default())
+}
+
+/// Docker also accepts one string in place of a list.
+fn strings<'de, M: MapAccess<'de>>(map: &mut M) -> Result<Vec<String>, M::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a list of strings")]
+    enum Strings {
+        One(String),
+        List(Vec<Option<String>>),
+    }
+    Ok(match map.next_value()? {
+        None => Vec::new(),
+        Some(Strings::One(text)) => vec![text],
+        Some(Strings::List(list)) => list.into_iter().map(Option::unwrap_or_default).collect(),
+    })
+}
+
+#[derive(Default)]
+struct Lenient<T>(T);
+
+impl<'de, T: Fields> Deserialize<'de> for Lenient<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(FieldVisitor(PhantomData)).map(Self)
+    }
+}
+
+struct FieldVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Fields> Visitor<'de> for FieldVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<T, M::Error> {
+        let mut fields = T::default();
+        while let Some(key) = map.next_key::<String>()? {
+            let result = fields.set(&key.to_ascii_lowercase(), &mut map);
+            result.map_err(|error| M::Error::custom(format!("{key:.100}: {error}")))?;
+        }
+        Ok(fields)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn configuration_accepts_what_go_accepts() {
+        let text = br#"{"Config":{"User":null,"WorkingDir":null,"StopSignal":null,"Volumes":{"/a":null},"entrypoint":"/app",
+            "Cmd":["old"],"CMD":["new",null],"Labels":{"a":"\ud800"},"Env":["A=?"]},"RootFS":{"diff_ids":null},"os":null}"#;
+        let bytes = text.map(|byte| if byte == b'?' { 0xff } else { byte });
+        let expected = ImageDefaults {
+            entrypoint: vec!["/app".into()],
+            cmd: vec!["new".into(), String::new()],
+            env: vec!["A=\u{fffd}".into()],
+            volumes: [("/a".into(), serde_json::Value::Null)].into(),
+            ..ImageDefaults::default()
+        };
+        assert_eq!(Configuration::read(&bytes).unwrap().config, Some(expected));
+        let bare = Configuration::read(br#"{"config":null}"#).unwrap();
+        assert_eq!(bare.check_platform(&Platform::host()), Ok(()));
+    }
+
+    #[test]
+    fn configuration_error_names_the_field() {
+        let error = Configuration::read(br#"{"config":{"Cmd":7}}"#).unwrap_err();
+        assert!(error.starts_with("config: Cmd: expected a list of strings"), "{error}");
+    }
+}
