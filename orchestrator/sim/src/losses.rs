@@ -7,7 +7,7 @@ use clap::Args;
 use podium_sim::Mistakes;
 use podium_sim::loss::Guarantee;
 
-use crate::seeds::{Drawn, Seeds};
+use crate::seeds::{Drawn, Seeds, conclude};
 
 /// Many losses.
 #[derive(Args)]
@@ -32,12 +32,13 @@ fn guarantee_of(name: &str) -> Result<Guarantee, String> {
 pub(crate) fn run(losses: &Losses) -> ExitCode {
     let guarantees = losses.guarantee.map_or(Guarantee::ALL.to_vec(), |guarantee| vec![guarantee]);
     let (seeds, bug) = (losses.seeds.drawn(), losses.bug.unwrap_or_default());
-    let failures: usize = guarantees.into_iter().map(|it| prove(it, seeds, bug)).sum();
-    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let failures: Vec<String> =
+        guarantees.into_iter().flat_map(|it| prove(it, seeds, bug)).collect();
+    conclude(&failures)
 }
 
-/// The number of failures.
-fn prove(guarantee: Guarantee, seeds: Drawn, bug: Mistakes) -> usize {
+/// Returns the command that repeats each failed run.
+fn prove(guarantee: Guarantee, seeds: Drawn, bug: Mistakes) -> Vec<String> {
     let began = Instant::now();
     let outcomes = seeds.run(|seed| {
         let outcome = guarantee.holds(seed, bug);
@@ -45,9 +46,9 @@ fn prove(guarantee: Guarantee, seeds: Drawn, bug: Mistakes) -> usize {
             let repeat = guarantee.repeat(seed);
             println!("{guarantee}, seed {seed} violates: {violation}\nto repeat it: {repeat}");
         }
-        outcome.ok()
+        (outcome.ok(), seed)
     });
-    let mut took: Vec<Duration> = outcomes.iter().copied().flatten().collect();
+    let mut took: Vec<Duration> = outcomes.iter().filter_map(|(took, _)| *took).collect();
     took.sort_unstable();
     let what = match guarantee {
         Guarantee::Machine | Guarantee::Leader => "replaced after",
@@ -56,12 +57,13 @@ fn prove(guarantee: Guarantee, seeds: Drawn, bug: Mistakes) -> usize {
         Guarantee::Tenure => "nobody was deposed for",
         Guarantee::Silence | Guarantee::Work => "nobody was evicted for",
     };
-    let (passed, mut failed) = (took.len(), outcomes.len() - took.len());
+    let mut failures: Vec<_> = outcomes.iter().filter(|(took, _)| took.is_none()).collect();
     let usual = at(&took, 99);
     if let Some(limit) = guarantee.usual_limit().filter(|limit| usual > *limit) {
         println!("{guarantee} violates: {usual:?} in 99 of 100 cases, longer than {limit:?}");
-        failed += 1;
+        failures.extend(outcomes.iter().max());
     }
+    let (passed, failed) = (took.len(), failures.len());
     let [median, usual, longest] =
         [at(&took, 50), usual, at(&took, 100)].map(|it| it.as_secs_f64());
     let spread = format!("{median:.3} s (median), {usual:.3} s (p99), {longest:.3} s (longest)");
@@ -69,7 +71,7 @@ fn prove(guarantee: Guarantee, seeds: Drawn, bug: Mistakes) -> usize {
     println!(
         "{guarantee}: {passed} seeds passed, {failed} failed: {what} {spread}; took {all:.1} s"
     );
-    failed
+    failures.into_iter().map(|(_, seed)| guarantee.repeat(*seed)).collect()
 }
 
 /// What so many percent of the sorted spans do not exceed.

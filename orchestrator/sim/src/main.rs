@@ -131,7 +131,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The release profile aborts on a panic, so the hook is the last that is heard of it.
+/// Ends the run on any panic, including one that the simulated code would contain, and prints the seed last.
 fn print_how_to_repeat_a_panic() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -139,6 +139,7 @@ fn print_how_to_repeat_a_panic() {
         if let Some(repeat) = podium_sim::run::running() {
             eprintln!("a panic in simulated code; to repeat it: {repeat}");
         }
+        std::process::abort();
     }));
 }
 

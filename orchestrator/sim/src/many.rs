@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 use podium_sim::fault::Coverage;
 use podium_sim::{Mistakes, Options, Report, USUAL_TIME, run};
 
+use crate::seeds::conclude;
 use crate::{Many, mistakes_of};
 
 #[derive(Default)]
 struct Total {
     runs: u64,
-    failures: u64,
+    /// The command that repeats each failed run.
+    failures: Vec<String>,
     virtual_time: Duration,
     shortest: Option<Duration>,
     polls: u64,
@@ -56,13 +58,14 @@ pub(crate) fn run_many(many: &Many) -> ExitCode {
     for fault in &missing {
         println!("never happened: {fault}");
     }
-    let passed = total.runs - total.failures;
-    println!("{passed} passed, {} failed", total.failures);
-    if total.failures == 0 && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let failed = total.failures.len() as u64;
+    println!("{} passed, {failed} failed", total.runs - failed);
+    let code = conclude(&total.failures);
+    if missing.is_empty() { code } else { ExitCode::FAILURE }
 }
 
 fn found_planted(total: &Total) -> ExitCode {
-    if total.failures > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if total.failures.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 fn all_seeds(many: &Many, mistakes: Mistakes) -> Total {
@@ -103,7 +106,7 @@ impl Total {
                     .map_or(report.virtual_time, |least| least.min(report.virtual_time));
                 self.shortest = Some(shortest);
                 if report.is_short() {
-                    self.failures += 1;
+                    self.failures.push(report.options.to_string());
                     println!("{}", line(report));
                     println!(
                         "seed {} is over before {} virtual minutes are: {}",
@@ -114,7 +117,7 @@ impl Total {
                 }
             }
             Some(violation) => {
-                self.failures += 1;
+                self.failures.push(report.options.to_string());
                 println!("{}", line(report));
                 println!(
                     "seed {} violates: {violation}\nto repeat it: {}",

@@ -1,5 +1,6 @@
 //! Which seeds are run, and several of them at a time.
 
+use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
@@ -66,4 +67,13 @@ impl Drawn {
         });
         outcomes.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Prints the commands that repeat the failed runs as the last line, where a truncated log still has them.
+pub(crate) fn conclude(failures: &[String]) -> ExitCode {
+    if failures.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    println!("to repeat the failed runs: {}", failures.join("; "));
+    ExitCode::FAILURE
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use clap::Args;
 
-use crate::seeds::Seeds;
+use crate::seeds::{Seeds, conclude};
 
 /// Many volumes.
 #[derive(Args)]
@@ -24,19 +24,21 @@ pub(crate) fn run(volumes: &Volumes) -> ExitCode {
     let reports = volumes.seeds.drawn().run(|seed| {
         let report = podium_volume_sim::run(seed, volumes.trace);
         report.trace.iter().for_each(|line| println!("{line}"));
-        if let Some(violation) = &report.violation {
+        let failure = report.violation.as_ref().map(|violation| {
             let repeat = format!("podium-sim volumes --seeds 1 --first {seed} --trace");
             println!("seed {seed} violates: {violation}\nto repeat it: {repeat}");
-        }
-        report
+            repeat
+        });
+        (report, failure)
     });
     let mut counts = BTreeMap::<&str, u64>::new();
-    for (what, count) in reports.iter().flat_map(|report| &report.counts) {
+    for (what, count) in reports.iter().flat_map(|(report, _)| &report.counts) {
         *counts.entry(what).or_default() += count;
     }
     counts.iter().for_each(|(what, count)| println!("{count:>10} {what}"));
-    let failed = reports.iter().filter(|report| report.violation.is_some()).count();
+    let failures: Vec<String> = reports.iter().filter_map(|(_, failure)| failure.clone()).collect();
+    let failed = failures.len();
     let (passed, took) = (reports.len() - failed, began.elapsed().as_secs_f64());
     println!("{passed} seeds passed, {failed} failed; took {took:.1} s");
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    conclude(&failures)
 }
