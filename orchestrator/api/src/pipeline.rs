@@ -38,6 +38,7 @@ pub(crate) mod scale;
 mod served;
 mod signers;
 mod splice;
+mod store_quota;
 mod token;
 mod troubles;
 mod update;
@@ -96,7 +97,8 @@ pub struct Config {
     /// Where the pod addresses of nodes come from; without it a node has those that it says.
     pub pods: Option<PodRange>,
     /// How many bytes users' objects may take in the store; a quarter more is left for what the cluster notes of them.
-    pub store_bytes: u64,
+    /// `None` derives it from the voters' memory.
+    pub store_bytes: Option<u64>,
     /// What pods have to keep to where their namespace says nothing.
     pub pod_security: Level,
     /// Who issues tokens: a URL, at which others find the keys to check them.
@@ -111,7 +113,7 @@ impl Default for Config {
             service_cidr: Cidr::new(Ipv4Addr::new(10, 96, 0, 0), 16),
             reserved: vec![Ipv4Addr::new(10, 96, 0, 10)],
             pods: None,
-            store_bytes: room::DEFAULT_BYTES,
+            store_bytes: None,
             pod_security: Level::default(),
             issuer: tokens::ISSUER.to_owned(),
             bugs: Bugs::NONE,
@@ -231,6 +233,7 @@ pub struct Pipeline {
     registry: Registry,
     turns: Turns,
     alarm: Alarm,
+    default_quota: store_quota::CachedQuota,
     keys: KeyRing,
     providers: Option<Arc<Providers>>,
     config: Config,
@@ -260,6 +263,7 @@ impl Pipeline {
             registry,
             turns: Turns::default(),
             alarm: Alarm::default(),
+            default_quota: Arc::default(),
             keys: KeyRing::default(),
             providers: None,
             config,
@@ -488,7 +492,7 @@ impl Pipeline {
 
     async fn commit(&self, write: Write) -> Result<Outcome, Status> {
         let Write { mut guards, operations, limit, turn: _turn, .. } = write;
-        let (quota, others) = (self.config.store_bytes, guards.len());
+        let (quota, others) = (self.store_quota(), guards.len());
         if let Some(limit) = limit {
             // What is refused anyhow shall not go through the log.
             let view = self.store.local();

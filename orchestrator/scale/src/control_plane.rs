@@ -78,7 +78,7 @@ fn config() -> Config {
         pods: Some(PodRange { cidr: Cidr::new(Ipv4Addr::new(10, 128, 0, 0), 9), node_prefix: 24 }),
         service_cidr: Cidr::new(Ipv4Addr::new(10, 96, 0, 0), 12),
         // What is measured is how much it can take, not what it is allowed to.
-        store_bytes: u64::MAX,
+        store_bytes: Some(u64::MAX),
         ..Config::default()
     }
 }

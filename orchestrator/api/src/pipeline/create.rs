@@ -344,7 +344,7 @@ impl Pipeline {
         let encoded = self.encode(user, target, (view, &object), write).await?;
         self.charge(target, view, (None, Some(&object)), write).await?;
 
-        let quota = self.config.store_bytes;
+        let quota = self.store_quota();
         write.end_at(room::limit(quota, user, resource.stored_as(), Growth::New));
         write.guard(Guard::Absent(key.clone()));
         if let Some(namespace) = namespace {

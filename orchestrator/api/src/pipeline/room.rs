@@ -17,9 +17,6 @@ use podium_types::kind::resources;
 use crate::auth::User;
 use crate::status::Status;
 
-/// 48 MiB, for voters with 512 MiB of memory. An object costs up to seven times its bytes (a pod: 4 KiB in the store, 30 in all,
-/// with its past and what controllers keep of it), and a machine without any has 430 MiB left.
-pub(super) const DEFAULT_BYTES: u64 = 48 * 1024 * 1024;
 /// An object that grows by no more may do so beyond the quota: a change of scale, a finalizer that goes and raises the generation.
 const SMALL_BYTES: usize = 256;
 

@@ -138,7 +138,7 @@ impl Pipeline {
             }
             let growth = Growth::By(managed::growth(&encoded, &record.value, &draft, &stored));
             self.write(target, (&draft, encoded), (&stored, &record), &view, &mut write);
-            let (quota, stored_as) = (self.config.store_bytes, target.resource.stored_as());
+            let (quota, stored_as) = (self.store_quota(), target.resource.stored_as());
             write.end_at(room::limit(quota, user, stored_as, growth));
             let stays = !delete::is_finished(&target.resource, &draft);
             let change = (Some(&stored), stays.then_some(&draft));

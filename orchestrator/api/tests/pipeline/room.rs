@@ -12,7 +12,7 @@ fn large(name: &str) -> Value {
 
 /// A cluster whose store takes 96 KiB, with as many large ConfigMaps as that holds, and a Deployment from before.
 async fn full() -> (World, usize) {
-    let world = World::with(Config { store_bytes: 96 * 1024, ..Config::default() }).await;
+    let world = World::with(Config { store_bytes: Some(96 * 1024), ..Config::default() }).await;
     world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
     world.create(resources::PODS, pod("p")).await.expect("created");
     assert!(world.pipeline.has_room());
@@ -93,5 +93,27 @@ fn an_event_of_a_node_is_small_and_not_from_the_future() {
         assert_eq!(made["series"]["lastObservedTime"], "2026-11-21T10:00:00.000000Z");
         let (code, _, why) = told_of(create(event("f", 100_000)).await);
         assert_eq!((code, why.contains("the limit is 8192")), (403, true), "{why}");
+    });
+}
+
+#[test]
+fn default_quota_follows_the_smallest_voter() {
+    block_on(async {
+        let world = World::new().await;
+        for (name, role, memory, quota_mib) in [
+            ("a", "control-plane", "1Ti", 4096),
+            ("b", "control-plane", "8Gi", 512),
+            ("c", "worker", "1Gi", 512),
+            ("d", "control-plane", "470Mi", 48),
+        ] {
+            let labels = json!({format!("node-role.kubernetes.io/{role}"): ""});
+            let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}});
+            world.create(resources::NODES, node).await.expect("created");
+            let status = json!({"status": {"capacity": {"memory": memory}}});
+            let key = ObjectKey::new(resources::NODES, "", name);
+            world.merge(&key, "status", status).await.expect("patched");
+            world.clock.advance(10);
+            assert_eq!(world.pipeline.store_quota(), quota_mib << 20, "{name}");
+        }
     });
 }

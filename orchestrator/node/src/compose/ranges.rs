@@ -78,7 +78,7 @@ pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<Pipeline
             cidr: ApiCidr::new(Ipv4Addr::from(pods_first), pods.prefix_length),
             node_prefix: NODE_PREFIX.max(pods.prefix_length),
         }),
-        store_bytes: u64::from(config.cluster.store_mib.unwrap_or(48)) * 1024 * 1024,
+        store_bytes: config.cluster.store_mib.map(|mib| u64::from(mib) << 20),
         pod_security: match config.cluster.pod_security {
             None | Some(PodSecurity::Privileged) => Level::Privileged,
             Some(PodSecurity::Baseline) => Level::Baseline,

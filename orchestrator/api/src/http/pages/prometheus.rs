@@ -78,7 +78,7 @@ fn objects(page: &mut Page, pipeline: &Pipeline, state: &View) {
 
 fn store(page: &mut Page, pipeline: &Pipeline) {
     let status = pipeline.store().status();
-    let (bytes, quota) = (status.state_bytes as u64, pipeline.config().store_bytes);
+    let (bytes, quota) = (status.state_bytes as u64, pipeline.store_quota());
     let (leads, learns) = (status.role == Role::Leader, status.role == Role::Learner);
     for (name, value, help) in [
         ("apiserver_storage_size_bytes", bytes, "Keys and values in the store."),
