@@ -4,6 +4,7 @@ mod opening;
 mod tending;
 
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,7 +18,6 @@ use super::driver::{DriverError, VolumeDriver};
 use super::record::{Done, Record, VolumeId};
 use super::standing::{Next, Obstacle, Outcome, Standing, Step};
 use super::{Claims, Entry};
-use crate::removal;
 
 /// See the module.
 pub(super) struct Keeper {
@@ -208,9 +208,19 @@ impl Claims {
     }
 }
 
-/// Removes a place where a volume was, and the folders that were made for it alone. What a driver has left mounted stays, and is an error.
+/// Removes a staging or target path and the directories created for it. A remaining mount or remaining data is an error.
 fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
-    removal::remove(place, &[]).map_err(|error| DriverError(error.to_string()))?;
+    match remove_if_empty(place) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+            return Err(DriverError(format!(
+                "cannot remove {}: it holds data that was written to the node and not to the volume; \
+                 move or delete the data, and check the driver's mountPropagation",
+                place.display()
+            )));
+        }
+        removed => removed.map_err(DriverError::of("remove", place))?,
+    }
     let plugins = root.join("plugins");
     // Of what is not a pod's only the nearest: those above are shared with volumes that are being made.
     let levels = if place.starts_with(plugins) { 1 } else { 4 };
@@ -218,4 +228,13 @@ fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
         let _holds_more = fs::remove_dir(folder);
     }
     Ok(())
+}
+
+/// Never recursive, as in the kubelet: if a driver's mount did not propagate, the pod has written to the bare path.
+fn remove_if_empty(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path)? {
+        found if found.is_dir() => fs::remove_dir(path),
+        found if found.is_file() && found.len() > 0 => Err(ErrorKind::DirectoryNotEmpty.into()),
+        _ => fs::remove_file(path),
+    }
 }
