@@ -4,6 +4,7 @@
 
 pub(crate) mod restore;
 mod source;
+mod take_over;
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -47,6 +48,8 @@ pub(crate) enum Command {
     Check(Source),
     /// Get the copy of the state that a worker keeps; it needs no voter.
     Fetch(Fetch),
+    /// Let a restored cluster use the original cluster's NFS and CSI volumes and addresses. Stop that cluster first.
+    TakeOver(Where),
 }
 
 /// Which key.
@@ -95,6 +98,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             tell(&check(Reader { key: &key, shelf: &*shelf }, source.backup.as_deref())?)
         }
         Command::Fetch(options) => fetch(options),
+        Command::TakeOver(at) => take_over::run(&at.api(dir)?),
     }
 }
 

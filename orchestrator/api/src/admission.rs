@@ -22,6 +22,7 @@ mod pod_network;
 pub mod pod_security;
 mod policies;
 mod priority;
+mod restore_hold;
 mod routes;
 mod runtime_class;
 mod service_account;
@@ -63,6 +64,7 @@ pub use pod_network::PodNetworkFits;
 pub use pod_security::PodSecurity;
 pub use policies::{Policies, WrittenPolicies};
 pub use priority::Priority;
+pub use restore_hold::RestoreHold;
 pub use routes::Routes;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
@@ -257,6 +259,7 @@ impl Admission {
                 Arc::new(EventTimes),
                 Arc::new(DaemonsFirst),
                 Arc::new(Routes),
+                Arc::new(RestoreHold),
                 Arc::new(CertificateRequests),
             ],
             validating: vec![

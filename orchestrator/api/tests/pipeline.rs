@@ -44,6 +44,8 @@ mod pod_network;
 mod pod_parts;
 #[path = "pipeline/policy.rs"]
 mod policy;
+#[path = "pipeline/restore_hold.rs"]
+mod restore_hold;
 #[path = "pipeline/roles.rs"]
 mod roles;
 #[path = "pipeline/room.rs"]

@@ -7,10 +7,12 @@
 //! The new cluster keeps its machines, and nothing else. Volumes come before the objects that name them, so no node misses one, and no
 //! pod starts without. Each step may be repeated.
 
+mod hold;
 mod keys;
 mod objects;
 mod places;
 
+pub use hold::{needs_hold, set_hold};
 pub use keys::{Belongs, belongs, shows_use};
 pub use objects::Moving;
 pub use places::{Rooms, place};

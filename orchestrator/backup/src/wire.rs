@@ -12,7 +12,7 @@ use crate::key::hex;
 
 /// In front of the paths below, which are for administrators.
 pub const PATH: &str = "/podium/v1/backup/";
-/// GET: `{"fingerprint": …}`, null if there is none. PUT: the text of a key.
+/// GET: `{"fingerprint": …}`, null if there is none, and `"restoreHold": true` if the version enforces it. PUT: the text of a key.
 pub const KEY: &str = "key";
 /// GET: a new backup, as an [archive](crate::archive).
 pub const ARCHIVE: &str = "archive";

@@ -22,10 +22,10 @@ mod wish;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::kinds::podium::address_pool::AddressPool;
 use podium_types::kinds::podium::announcement::{AnnouncedService, Announcement};
+use podium_types::{ObjectKey, restore_hold};
 
 use crate::object::Typed;
 use crate::world::{Change, World};
@@ -63,8 +63,13 @@ fn keys<T: Typed + 'static>(world: &World) -> Vec<ObjectKey> {
 
 /// Whether a pool has come or gone, or says something else.
 fn is_other_pool(change: &Change) -> bool {
-    change.before::<AddressPool>().map(|it| &it.spec)
-        != change.after::<AddressPool>().map(|it| &it.spec)
+    change.before::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
+        != change.after::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
+}
+
+/// Whether a restore hold keeps all nodes from announcing the pool's addresses.
+fn is_on_hold(pool: &AddressPool) -> bool {
+    pool.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(restore_hold::LABEL))
 }
 
 fn is_balanced(service: &Service) -> bool {

@@ -35,6 +35,7 @@ pub mod quota;
 pub mod re2;
 pub mod requirements;
 pub mod resource;
+pub mod restore_hold;
 pub mod schema;
 pub mod selector;
 pub mod step;

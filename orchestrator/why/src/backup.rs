@@ -2,6 +2,7 @@
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::{CLUSTER, CONDITIONS, RESTORE_KEY};
+use podium_types::{namespace, restore_hold};
 use serde_json::Value;
 
 use crate::Reason;
@@ -37,6 +38,14 @@ pub(crate) fn plan(inquiry: &Inquiry<'_>) -> Trouble {
         let finding =
             Finding::new(Reason::Restoring, because, "Wait for `podium restore`, or run it again");
         return finding.with(Severity::Critical).told(&about, "No controller runs");
+    }
+    let system = inquiry.get(resources::NAMESPACES, "", namespace::SYSTEM);
+    if system.is_some_and(|it| restore_hold::is_held(&it)) {
+        let next = "Stop the original cluster, then run `podium backup take-over`";
+        return Finding::new(Reason::Paused, "the cluster is on hold after a restore", next).told(
+            &about,
+            "NFS and CSI volumes are not mounted, and address pools are not announced",
+        );
     }
     let Some(plan) = inquiry.get(resources::BACKUP_PLANS, "", CLUSTER) else {
         return Trouble { cause: "No backups are planned.".to_owned(), ..about.fine("") };

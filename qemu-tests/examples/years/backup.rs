@@ -76,7 +76,22 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {name: web, namespace: shop}
-spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
+---
+apiVersion: podium.dev/v1
+kind: AddressPool
+metadata: {name: lan}
+spec: {addresses: [10.0.2.200]}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: external}
+spec:
+  accessModes: [ReadWriteOnce]
+  capacity: {storage: 1Gi}
+  storageClassName: external
+  persistentVolumeReclaimPolicy: Delete
+  csi: {driver: disk.example, volumeHandle: shared}
 "#;
 
 /// What has to be the same afterwards.
@@ -120,7 +135,20 @@ fn brought_back() -> anyhow::Result<()> {
     is_back(&mut rig, &before)?;
     print_time(&rig, "everything is back", begun);
     ensure!(begun.elapsed() <= GOAL, "that is more than {GOAL:?}");
-    Ok(())
+    hold_lasts_until_take_over(&mut rig)
+}
+
+fn hold_lasts_until_take_over(rig: &mut Rig) -> anyhow::Result<()> {
+    let policy =
+        |rig: &Rig| rig.field(NAMESPACE, "pv/external", ".spec.persistentVolumeReclaimPolicy");
+    let nodes = |rig: &Rig| rig.field(NAMESPACE, "announcement/10.0.2.200", ".spec.nodes[*]");
+    ensure!(policy(rig)? == "Retain", "the external volume can be deleted during the hold");
+    ensure!(nodes(rig)?.is_empty(), "the address is announced during the hold");
+    let cause = rig.field("kube-system", "trouble/backupplan.cluster", ".cause")?;
+    ensure!(cause.contains("on hold"), "{cause}");
+    rig.podium(&["backup", "take-over"])?;
+    ensure!(policy(rig)? == "Delete", "the reclaim policy is not restored");
+    rig.until("a node to announce the address", |rig| Ok((!nodes(rig)?.is_empty()).then_some(())))
 }
 
 fn run_shop(rig: &mut Rig) -> anyhow::Result<Before> {

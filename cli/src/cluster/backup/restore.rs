@@ -12,7 +12,9 @@ use clap::Args;
 use futures::TryStreamExt as _;
 use podium_backup::Reader;
 use podium_backup::format::{Records, Root, Volume};
-use podium_backup::restore::{Belongs, Moving, Rooms, belongs, next_revision, place};
+use podium_backup::restore::{
+    Belongs, Moving, Rooms, belongs, needs_hold, next_revision, place, set_hold,
+};
 use podium_backup::wire::{self, Beginning, Delivery, Phase, Piece, Restoring};
 use podium_peer::frame;
 use podium_qemu_tests::node_api::Session;
@@ -33,6 +35,8 @@ const LIMIT: Duration = Duration::from_secs(1800);
 /// A machine says what room it has within seconds of joining.
 const ROOM_PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(500);
+const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, because the original cluster may still use them.\n\
+                       To use them here, stop that cluster and run `podium backup take-over`.";
 
 /// What, and into which cluster.
 #[derive(Debug, Args)]
@@ -45,6 +49,9 @@ pub(crate) struct Options {
     /// Give these up, because they are damaged in the backup: their claims are Lost afterwards.
     #[arg(long, value_name = "HANDLES", value_delimiter = ',')]
     without_volumes: Vec<String>,
+    /// Use the original cluster's NFS and CSI volumes and announce its addresses. That cluster must be stopped.
+    #[arg(long)]
+    take_over: bool,
     #[command(flatten)]
     at: Where,
 }
@@ -74,7 +81,13 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
     let (name, mut steps) = (root.name(), Steps::default());
     let restore = Restore { api: &api, reader, runtime: &runtime, root: &root };
-    let identity = steps.take("checking the state", || restore.identity())?;
+    let (identity, is_external) = steps.take("checking the state", || restore.inspect())?;
+    let is_held = is_external && !options.take_over;
+    ensure!(
+        !is_held || api.read(&path(wire::KEY))?["restoreHold"] == true,
+        "the backup has NFS or CSI volumes or address pools, and this cluster's version cannot put them on hold; \
+         upgrade it, or stop the original cluster and pass --take-over"
+    );
     let restoring = steps.take("clearing the cluster", || {
         let places = match begun {
             Some(begun) => begun.places,
@@ -88,7 +101,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             steps.take("volumes", || {
                 root.volumes.iter().try_for_each(|it| restore.volume(&moving, it))
             })?;
-            steps.take("objects", || restore.objects(&moving))?;
+            steps.take("objects", || restore.objects(&moving, is_held))?;
             steps.take("identity", || restore.post(&about(wire::END, &name), &identity))
         })();
         rest.context(
@@ -99,10 +112,13 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
     let words = format!(
         "{}This is the cluster of {name}, with its authority: the old kubeconfigs count, with the new address.\n\
-         Its BackupPlan, if it has one, is suspended.",
-        moved.collect::<String>()
+         Its BackupPlan, if it has one, is suspended.{}",
+        moved.collect::<String>(),
+        if is_held { ON_HOLD } else { "" }
     );
-    output::tell(&json!({"backup": name, "places": restoring.places, "steps": steps.0}), words)
+    let result =
+        json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
+    output::tell(&result, words)
 }
 
 /// What was done, with its seconds.
@@ -129,13 +145,16 @@ fn about(end: &str, what: &str) -> String {
 }
 
 impl Restore<'_> {
-    /// Reads all of the state for it: no cluster is given up for a backup that is damaged there.
-    fn identity(&self) -> anyhow::Result<Records> {
+    /// Returns the identity records, and whether any object needs the restore hold.
+    /// Reads the whole state, so that a damaged backup is found before the cluster is cleared.
+    fn inspect(&self) -> anyhow::Result<(Records, bool)> {
+        let mut is_external = false;
         let (mut state, mut identity) = (self.reader.state(self.root), Records::new());
         while let Some(records) = self.runtime.block_on(state.try_next())? {
+            is_external = is_external || records.iter().any(needs_hold);
             identity.extend(records.into_iter().filter(|it| belongs(&it.0) == Belongs::Identity));
         }
-        Ok(identity)
+        Ok((identity, is_external))
     }
 
     fn places(
@@ -207,7 +226,7 @@ impl Restore<'_> {
         session.say(&[format!("{:x}\r\n", bytes.len()).as_bytes(), &bytes, b"\r\n"].concat())
     }
 
-    fn objects(&self, moving: &Moving<'_>) -> anyhow::Result<()> {
+    fn objects(&self, moving: &Moving<'_>, is_held: bool) -> anyhow::Result<()> {
         let (mut state, path) =
             (self.reader.state(self.root), about(wire::RECORDS, &self.root.name()));
         let (mut batch, mut bytes, mut read) = (Records::new(), 0, 0);
@@ -216,7 +235,8 @@ impl Restore<'_> {
             for (key, value) in records.into_iter().filter(|it| belongs(&it.0) == Belongs::Objects)
             {
                 bytes += key.len() + value.len();
-                batch.extend(moving.rewrite(key, value)?);
+                let rewritten = moving.rewrite(key, value)?;
+                batch.extend(rewritten.into_iter().map(|it| set_hold(it, is_held)));
                 if batch.len() >= BATCH.0 || bytes >= BATCH.1 {
                     self.post(&path, &std::mem::take(&mut batch))?;
                     bytes = 0;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use podium_agent::{Agent, Change, DriverError, NodeVolume, Place, Publication, VolumeDriver};
 use podium_types::kind::resources;
+use podium_types::restore_hold;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -311,4 +312,40 @@ fn a_fenced_volume_ends_its_pods_for_good_and_no_others() {
         assert!(machine.known(|known| known.phase("b") == "Running"));
     });
     assert_eq!(disks.calls()[4..], ["unpublish x", "unstage x"]);
+}
+
+#[test]
+fn unpublishing_keeps_files_in_the_target_directory() {
+    let (machine, disks) = node(json!({}));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        run(&machine, &agent, "a", claiming("x")).await;
+        let file = machine.path("kubelet/pods/a/volumes/kubernetes.io~csi/x/mount/data");
+        fs::write(&file, "only copy").expect("a file");
+        agent.take(Change::Pod(machine.delete("a"))).await;
+        let attempts = || disks.calls().iter().filter(|it| *it == "unpublish x").count();
+        machine.wait("a retry", |_| attempts() > 1).await;
+        assert_eq!(fs::read_to_string(&file).expect("kept"), "only copy");
+        let reported = |it: &String| it.contains("written to the node and not to the volume");
+        machine.wait("an Event", |known| known.events.iter().any(reported)).await;
+        fs::remove_file(&file).expect("removed");
+        machine.wait("the deletion", |known| known.deleted.contains("a")).await;
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn volume_under_a_restore_hold_is_not_staged() {
+    let (machine, disks) = node(json!({}));
+    let volumes = resources::PERSISTENT_VOLUMES;
+    machine.storage.change(volumes.clone(), "x", |it| restore_hold::hold(&volumes, it));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        agent.take(Change::Pod(machine.create("a", claiming("x")))).await;
+        machine.wait("the reason", |it| says(it, "a", "podium backup take-over")).await;
+        assert_eq!(disks.calls(), [""; 0]);
+        machine.storage.change(volumes.clone(), "x", |it| restore_hold::release(&volumes, it));
+        machine.wait_running("a", "c", 0).await;
+    });
+    runtime.shutdown_background();
 }

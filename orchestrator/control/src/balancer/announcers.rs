@@ -18,7 +18,7 @@ use podium_types::{Machine, Notice, Now, ObjectKey, Severity};
 use serde_json::json;
 
 use super::wish::Family;
-use super::{COMPONENT, given_to, is_balanced, is_other_pool, key_of, keys, pool_of};
+use super::{COMPONENT, given_to, is_balanced, is_on_hold, is_other_pool, key_of, keys, pool_of};
 use crate::bugs::{self, Bug};
 use crate::controller::Controller;
 use crate::node_lifecycle::{condition, taint};
@@ -123,6 +123,9 @@ impl Announcers {
         address: IpAddr,
         given: &AnnouncementSpec,
     ) -> Vec<String> {
+        if is_on_hold(pool) {
+            return Vec::new();
+        }
         if bugs::active(Bug::KeepUnfitAnnouncer) && !given.nodes.is_empty() {
             return given.nodes.clone();
         }

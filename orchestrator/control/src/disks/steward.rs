@@ -9,7 +9,7 @@
 
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
-use podium_types::{Now, ObjectKey, Propagation, Step};
+use podium_types::{Now, ObjectKey, Propagation, Step, restore_hold};
 use serde_json::json;
 
 use super::{
@@ -73,6 +73,11 @@ fn next(world: &World, object: &Object, holding: Holding<'_>) -> Option<Step> {
         return respec(json!({"madeFor": null}));
     } else if object.terminating() {
         if !is_held(world, name, holding) && !is_in_a_copying(world, name, holding) {
+            // The original cluster of a restore may still use the directory: only the object is deleted.
+            if object.metadata.labels.contains_key(restore_hold::LABEL) {
+                let is_protected = object.metadata.has_finalizer(BYTES_PROTECTION);
+                return is_protected.then(|| remove_finalizer(object, BYTES_PROTECTION));
+            }
             return respec(json!({"erase": true}));
         }
     } else if !made_for.is_empty() && !is_awaited(world, name, made_for) {

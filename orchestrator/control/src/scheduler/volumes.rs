@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
-use podium_types::{Now, ObjectKey, Step};
+use podium_types::{Now, ObjectKey, Step, restore_hold};
 
 use super::candidates::Candidates;
 use crate::disks::replicated;
@@ -254,6 +254,9 @@ fn need<'a>(world: &'a World, namespace: &str, wanted: &ClaimUse) -> Result<Need
         return Err(said("is being deleted"));
     }
     let volume = if claim.volume.is_some() { claim.bound(world) } else { claim.reserved(world) };
+    if volume.is_some_and(|it| it.is_on_hold) {
+        return Err(said(restore_hold::EXPLANATION));
+    }
     let waiting = claim.class(world).filter(|class| class.waits && claim.volume.is_none());
     let state = match (volume, waiting, &claim.provisioning.node) {
         (Some(volume), ..) => State::Has(volume),

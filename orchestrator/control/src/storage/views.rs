@@ -95,6 +95,8 @@ pub struct Volume {
     /// Whether the cluster has chosen that claim.
     pub(crate) was_chosen: bool,
     pub(crate) was_provisioned: bool,
+    /// Whether a restore hold keeps all nodes from using it.
+    pub(crate) is_on_hold: bool,
     /// Whether it is deleted with its claim.
     pub(crate) is_deleted_after: bool,
     /// Driver and handle.
@@ -329,6 +331,7 @@ impl Volume {
                 .map(|(key, it)| (key.to_owned(), it.to_owned()))
                 .collect(),
             kept_for,
+            is_on_hold: podium_types::restore_hold::is_held(object),
             was_chosen: noted(storage::BOUND_BY_CONTROLLER),
             was_provisioned: noted(storage::PROVISIONED_BY),
             is_deleted_after: spec["persistentVolumeReclaimPolicy"] == "Delete",
@@ -381,7 +384,7 @@ impl Volume {
     }
 
     pub(crate) fn reaches(&self, node: &Node) -> bool {
-        is_among(&self.places, node)
+        !self.is_on_hold && is_among(&self.places, node)
     }
 
     /// The name of its VolumeAttachment for a node, if it is a driver's.

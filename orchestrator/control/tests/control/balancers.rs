@@ -211,3 +211,17 @@ fn a_service_that_a_cloud_serves_is_left_to_it() {
     cluster.patch(&web, Some("status"), json!({"metadata": {"finalizers": null}}));
     assert_eq!(cluster.api.get(&web), None);
 }
+
+#[test]
+fn pool_under_a_restore_hold_is_not_announced() {
+    let mut cluster = cluster();
+    let web = plain(&mut cluster, "web");
+    let lan = ObjectKey::new(resources::ADDRESS_POOLS, "", "lan");
+    for (hold, count) in [(Some(""), 0), (None, 1)] {
+        let labels = json!({podium_types::restore_hold::LABEL: hold});
+        cluster.patch(&lan, None, json!({"metadata": {"labels": labels}}));
+        cluster.settle();
+        assert_eq!(has(&cluster, &web), "192.0.2.200");
+        assert_eq!(announcers(&cluster, "192.0.2.200").len(), count);
+    }
+}

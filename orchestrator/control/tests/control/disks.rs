@@ -261,6 +261,32 @@ fn a_claim_that_the_driver_refuses_for_good_takes_no_room() {
 }
 
 #[test]
+fn nfs_volume_under_a_restore_hold_is_neither_used_nor_erased() {
+    let mut cluster = with_disks();
+    let parameters = json!({"server": "files.example.org", "share": "/export"});
+    let class = json!({"provisioner": "nfs.podium.dev", "parameters": parameters});
+    cluster.put(storage("StorageClass", "nfs", class));
+    let data = claim(&mut cluster, "data", "nfs", &json!({}));
+    obey(&mut cluster);
+    let [volume, allotment] = [PERSISTENT_VOLUMES, ALLOTMENTS].map(|resource| {
+        let (key, mut object) = cluster.api.list(&resource).remove(0);
+        podium_types::restore_hold::hold(&resource, &mut object);
+        cluster.patch(&key, None, object);
+        key
+    });
+    pod_with(&mut cluster, "data");
+    let pod = ObjectKey::new(podium_types::kind::resources::PODS, "default", "user");
+    let status = cluster.status(&pod).to_string();
+    assert!(status.contains("podium backup take-over"), "{status}");
+    // No node answers from here on, so an order to erase would keep the Allotment.
+    for key in [pod, data, volume, allotment] {
+        cluster.delete(&key, Propagation::Background);
+        cluster.settle();
+    }
+    assert!(cluster.names(&ALLOTMENTS).is_empty());
+}
+
+#[test]
 fn a_folder_of_a_server_is_made_and_removed_by_whoever_is_there() {
     let mut cluster = with_disks();
     let parameters = json!({"server": "files.example.org", "share": "/export"});

@@ -48,7 +48,8 @@ impl Desk {
         match (method, path) {
             ("GET", wire::KEY) => {
                 let key = key(&backups.store.read().await?).ok();
-                return Ok(json!({"fingerprint": key.map(|key| key.fingerprint())}));
+                let fingerprint = key.map(|key| key.fingerprint());
+                return Ok(json!({"fingerprint": fingerprint, "restoreHold": true}));
             }
             ("GET", wire::RESTORE) => {
                 return Ok(json!(restore::mark(&backups.store.read().await?).map(|it| it.0)));

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use podium_types::node_scope::claims::{self, PUBLISH_SECRET, STAGE_SECRET};
 use podium_types::object::{self, at, list_at, str_at};
-use podium_types::storage;
 use podium_types::time::print_time;
+use podium_types::{restore_hold, storage};
 use serde_json::{Map, Value, json};
 
 use super::Keeper;
@@ -79,6 +79,9 @@ impl Keeper {
         let (record, driver) = (self.record(), &self.id.driver);
         if source.is_inline() && self.is_built_in() {
             return Err(format!("volumes of {driver} are had by claims alone"));
+        }
+        if restore_hold::is_held(&source.volume) {
+            return Err(format!("the volume {}", restore_hold::EXPLANATION));
         }
         source.check_served(rules)?;
         let node = self.get(&cluster::node_key(&self.claims.node)).unwrap_or_default();

@@ -1,0 +1,39 @@
+//! Admission for the restore hold ([`podium_types::restore_hold`]).
+//!
+//! New objects are held too: a recreated claim can be provisioned onto the directory that the original cluster uses.
+
+use futures::future::BoxFuture;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, namespace, restore_hold};
+use serde_json::Value;
+
+use super::{Mutating, Review};
+use crate::status::Status;
+
+/// While the cluster is on hold, holds new external objects, and keeps updates from removing a hold.
+#[derive(Debug)]
+pub struct RestoreHold;
+
+impl Mutating for RestoreHold {
+    fn admit<'a>(
+        &'a self,
+        review: Review<'a>,
+        object: &'a mut Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        let resource = review.resource.stored_as();
+        let is_cluster_held = || {
+            let key = ObjectKey::new(resources::NAMESPACES, "", namespace::SYSTEM).storage_key();
+            let stored =
+                review.state.get(&key).and_then(|it| serde_json::from_slice(&it.value).ok());
+            stored.is_some_and(|it: Value| restore_hold::is_held(&it))
+        };
+        if review.subresource.is_empty()
+            && review.old.is_none_or(restore_hold::is_held)
+            && restore_hold::is_external(resource, object)
+            && is_cluster_held()
+        {
+            restore_hold::hold(resource, object);
+        }
+        Box::pin(async { Ok(()) })
+    }
+}

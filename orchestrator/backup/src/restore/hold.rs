@@ -1,0 +1,93 @@
+//! Applies the restore hold ([`podium_types::restore_hold`]) to the records of a backup.
+
+use bytes::Bytes;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, canonical, namespace, object, restore_hold};
+use serde_json::{Value, json};
+
+/// Whether a record refers to storage or addresses that the original cluster may still use.
+#[must_use]
+pub fn needs_hold((key, value): &(String, Bytes)) -> bool {
+    parse(key, value).is_some_and(|(key, object)| restore_hold::is_external(&key.resource, &object))
+}
+
+/// Returns the record with the hold applied, or with it removed: the backup may be of a cluster that was on hold.
+#[must_use]
+pub fn set_hold((key, value): (String, Bytes), is_held: bool) -> (String, Bytes) {
+    let Some((ObjectKey { resource, name, .. }, original)) = parse(&key, &value) else {
+        return (key, value);
+    };
+    let mut object = original.clone();
+    if !is_held {
+        restore_hold::release(&resource, &mut object);
+    } else if resource == resources::NAMESPACES && name == namespace::SYSTEM {
+        object::set_label(&mut object, restore_hold::LABEL, Some(""));
+    } else if resource == resources::ANNOUNCEMENTS {
+        // A new node with an old node's name would announce the address before any controller runs.
+        object["spec"]["nodes"] = json!([]);
+    } else {
+        restore_hold::hold(&resource, &mut object);
+    }
+    (key, if object == original { value } else { canonical::encode(&object).into() })
+}
+
+fn parse(key: &str, value: &[u8]) -> Option<(ObjectKey, Value)> {
+    Some((ObjectKey::parse(key)?, serde_json::from_slice(value).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VOLUME: &str = "core/persistentvolumes/_/v";
+
+    fn record(key: &str, object: &Value) -> (String, Bytes) {
+        (format!("/registry/{key}"), object.to_string().into())
+    }
+
+    fn set(key: &str, object: &Value, is_held: bool) -> Value {
+        serde_json::from_slice(&set_hold(record(key, object), is_held).1).expect("JSON")
+    }
+
+    #[test]
+    fn only_external_objects_need_the_hold() {
+        let pod = json!({"volumes": [{"nfs": {"server": "s"}}]});
+        let template = json!({"template": {"spec": pod}});
+        for (key, spec, expected) in [
+            (VOLUME, json!({"nfs": {}}), true),
+            (VOLUME, json!({"csi": {"driver": "nfs.podium.dev"}}), true),
+            (VOLUME, json!({"csi": {"driver": "local.podium.dev"}}), false),
+            (VOLUME, json!({"csi": {"driver": "replicated.podium.dev"}}), false),
+            ("podium.dev/allotments/_/a", json!({"nodeName": "n1"}), false),
+            ("podium.dev/addresspools/_/lan", json!({}), true),
+            ("core/pods/shop/a", pod, true),
+            ("core/pods/shop/a", json!({"volumes": [{"csi": {"readOnly": true}}]}), false),
+            ("batch/cronjobs/shop/a", json!({"jobTemplate": {"spec": template}}), true),
+            ("apps/deployments/shop/a", template, true),
+        ] {
+            assert_eq!(needs_hold(&record(key, &json!({"spec": spec}))), expected, "{key} {spec}");
+        }
+    }
+
+    #[test]
+    fn deletion_policy_is_retain_until_the_release() {
+        let content = "snapshot.storage.k8s.io/volumesnapshotcontents/_/c";
+        for (key, field) in [(VOLUME, "persistentVolumeReclaimPolicy"), (content, "deletionPolicy")]
+        {
+            let object = json!({"spec": {"driver": "d", "csi": {"driver": "d"}, field: "Delete"}});
+            let mut held = set(key, &set(key, &object, true), true);
+            assert_eq!(held["spec"][field], "Retain");
+            assert_eq!(set(key, &held, false)["spec"], object["spec"]);
+            held["status"] = json!({"phase": "Released"});
+            assert_eq!(set(key, &held, false)["spec"][field], "Retain");
+        }
+    }
+
+    #[test]
+    fn hold_marks_the_cluster_and_clears_announcing_nodes() {
+        assert!(restore_hold::is_held(&set("core/namespaces/_/kube-system", &json!({}), true)));
+        let announcement = json!({"spec": {"nodes": ["n1"]}});
+        let held = set("podium.dev/announcements/_/192.0.2.1", &announcement, true);
+        assert_eq!(held["spec"]["nodes"], json!([]));
+    }
+}

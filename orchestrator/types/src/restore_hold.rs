@@ -1,0 +1,118 @@
+//! The restore hold: keeps a restored cluster away from the external storage and addresses of the original cluster, which may still run.
+//!
+//! [`LABEL`] on the namespace `kube-system` puts the cluster on hold. The restore applies [`hold`] to the objects of the backup, and
+//! admission applies it to new ones. Controllers and nodes read the label of each object. `docs/backups.md` lists the effects.
+
+use serde_json::{Value, json};
+
+use crate::kind::resources;
+use crate::kinds::podium::allotment::LOCAL_DRIVER;
+use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use crate::object::{self, at, list_at, str_at};
+use crate::{GroupResource, storage};
+
+/// The label of a held object, and the scheduling gate of a held pod. Its value is the deletion policy before the hold, if any.
+pub const LABEL: &str = "podium.dev/restore-hold";
+
+/// The cause and remedy, for messages about a held object.
+pub const EXPLANATION: &str =
+    "is on hold after a restore; stop the original cluster, then run `podium backup take-over`";
+
+const SNAPSHOT_CONTENTS: GroupResource =
+    GroupResource::new("snapshot.storage.k8s.io", "volumesnapshotcontents");
+
+/// The resources whose objects can be held, in the order of their release. All are served as `v1`.
+pub static RESOURCES: [GroupResource; 5] = [
+    resources::ALLOTMENTS,
+    resources::PERSISTENT_VOLUMES,
+    SNAPSHOT_CONTENTS,
+    resources::PODS,
+    resources::ADDRESS_POOLS,
+];
+
+/// Whether the object has the hold's label.
+#[must_use]
+pub fn is_held(object: &Value) -> bool {
+    object::label(object, LABEL).is_some()
+}
+
+/// Whether the object refers to storage or addresses outside the cluster, or will create objects that do.
+#[must_use]
+pub fn is_external(resource: &GroupResource, object: &Value) -> bool {
+    let is_external_driver = |driver: Option<&str>| {
+        driver.is_some_and(|it| it != LOCAL_DRIVER && it != REPLICATED_DRIVER)
+    };
+    let spec = &object["spec"];
+    match (&*resource.group, &*resource.resource) {
+        ("podium.dev", "addresspools") => true,
+        ("podium.dev", "allotments") | ("", "persistentvolumes") => {
+            spec["nfs"].is_object() || is_external_driver(str_at(spec, &["csi", "driver"]))
+        }
+        ("", "persistentvolumeclaims") => {
+            is_external_driver(object::annotation(object, storage::PROVISIONER))
+        }
+        ("", "pods") => writes_inline_volume(spec),
+        ("batch", "cronjobs") => {
+            writes_inline_volume(at(spec, &["jobTemplate", "spec", "template", "spec"]))
+        }
+        _ if *resource == SNAPSHOT_CONTENTS => is_external_driver(spec["driver"].as_str()),
+        _ => writes_inline_volume(at(spec, &["template", "spec"])),
+    }
+}
+
+/// Puts the object on hold if it is external and one of [`RESOURCES`]. Idempotent.
+pub fn hold(resource: &GroupResource, object: &mut Value) {
+    if !RESOURCES.contains(resource) || !is_external(resource, object) {
+        return;
+    }
+    if *resource == resources::PODS {
+        if matches!(str_at(object, &["status", "phase"]), Some("Succeeded" | "Failed")) {
+            return;
+        }
+        set_gate(object, true);
+    }
+    let policy = policy_field(resource)
+        .map(|field| std::mem::replace(&mut object["spec"][field], json!("Retain")));
+    if !is_held(object) {
+        let policy = policy.as_ref().and_then(Value::as_str).unwrap_or_default();
+        object::set_label(object, LABEL, Some(policy));
+    }
+}
+
+/// Undoes [`hold`]. A volume whose claim was deleted during the hold stays `Retain`, so that the release erases nothing.
+pub fn release(resource: &GroupResource, object: &mut Value) {
+    let Some(policy) = object::label(object, LABEL).map(str::to_owned) else { return };
+    object::set_label(object, LABEL, None);
+    if *resource == resources::PODS {
+        set_gate(object, false);
+    }
+    let is_abandoned = str_at(object, &["status", "phase"]) == Some("Released")
+        || object::deletion_timestamp(object).is_some();
+    if let Some(field) = policy_field(resource).filter(|_| !policy.is_empty() && !is_abandoned) {
+        object["spec"][field] = json!(policy);
+    }
+}
+
+fn policy_field(resource: &GroupResource) -> Option<&'static str> {
+    if *resource == resources::PERSISTENT_VOLUMES {
+        return Some("persistentVolumeReclaimPolicy");
+    }
+    (*resource == SNAPSHOT_CONTENTS).then_some("deletionPolicy")
+}
+
+fn writes_inline_volume(pod_spec: &Value) -> bool {
+    let mut sources =
+        list_at(pod_spec, &["volumes"]).iter().flat_map(|it| [&it["nfs"], &it["csi"]]);
+    sources.any(|source| source.is_object() && source["readOnly"] != true)
+}
+
+fn set_gate(pod: &mut Value, is_set: bool) {
+    let mut gates = list_at(pod, &["spec", "schedulingGates"]).to_vec();
+    gates.retain(|gate| gate["name"] != LABEL);
+    gates.extend(is_set.then(|| json!({"name": LABEL})));
+    let spec = object::child_mut(object::map_of(pod), "spec");
+    match gates.is_empty() {
+        true => spec.remove("schedulingGates"),
+        false => spec.insert("schedulingGates".to_owned(), gates.into()),
+    };
+}
