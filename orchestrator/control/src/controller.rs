@@ -113,6 +113,10 @@ pub struct Settings {
     pub terminated_pods: usize,
     /// Events are removed this long after they last occurred.
     pub event_ttl: std::time::Duration,
+    /// The eviction delay of the machine config. It overrides the one that the cluster has stored.
+    pub eviction_seconds: Option<u32>,
+    /// Whether the leader runs on a detected cloud, which selects a new cluster's default eviction delay.
+    pub on_cloud: bool,
 }
 
 impl Default for Settings {
@@ -122,6 +126,8 @@ impl Default for Settings {
             root_ca_pem: String::new(),
             terminated_pods: 2_000,
             event_ttl: std::time::Duration::from_secs(3600),
+            eviction_seconds: None,
+            on_cloud: false,
         }
     }
 }

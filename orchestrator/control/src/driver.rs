@@ -57,7 +57,7 @@ use podium_types::{Notice, Now, ObjectKey, Severity, Step};
 
 use crate::autoscaler::{Meter, Summaries};
 use crate::controller::Controller;
-use crate::health::{Beat, Health};
+use crate::health::{Beat, Health, eviction_delay};
 use crate::object::{Event, Typed};
 use crate::plan::{Deed, Report, Verb};
 use crate::scheduler::extenders::{Answer, Question};
@@ -280,7 +280,8 @@ impl Driver {
 
     /// Judges from now on which nodes live.
     #[must_use]
-    pub fn judging(mut self, health: Health, now: Now) -> Self {
+    pub fn judging(mut self, mut health: Health, now: Now) -> Self {
+        health.set_eviction_delay(eviction_delay(&self.world));
         self.health = Some(health);
         let nodes: Vec<_> = self.world.all::<Node>().map(|(_, node)| Arc::clone(node)).collect();
         for node in nodes {
@@ -381,6 +382,7 @@ impl Driver {
         if health.next_look().is_none_or(|at| now < at) {
             return;
         }
+        health.set_eviction_delay(eviction_delay(&self.world));
         for name in health.look(now) {
             self.judged(&name);
         }

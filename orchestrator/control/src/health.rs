@@ -26,14 +26,19 @@
 //!   would be dead are [`Life::Doubted`]. After that a whole silence is waited again.
 //! - While many who live are heard late, it is the leader or the network that is slow: a node is silent only after [`Timings::jam`].
 //!   To move pods then would only add to what makes it slow. Dead nodes say nothing, so a rack that dies is no jam.
+//! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delay`] has passed.
 //! - What an earlier leader made of a node stands in the Node, and holds until the node is heard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use podium_types::k8s::api::core::v1::Node;
+use podium_types::k8s::api::core::v1::{Namespace, Node};
+use podium_types::kinds::core::namespace::{NODE_EVICTION_SECONDS, parse_eviction_delay};
+use podium_types::namespace::SYSTEM;
 
 use crate::node_lifecycle::{condition, taint};
+use crate::workload::annotation;
+use crate::world::World;
 
 mod hearing;
 mod look;
@@ -49,6 +54,14 @@ use look::{Look, Witness};
 /// So many nodes that are heard late are a jam, if they are also one in [`JAM_SHARE`]. Fewer may each have a trouble of their own.
 const JAM_NODES: usize = 32;
 const JAM_SHARE: usize = 100;
+
+/// The time from a node's last heartbeat until its pods are evicted; zero if the cluster sets none.
+#[must_use]
+pub fn eviction_delay(world: &World) -> Duration {
+    let system = world.named::<Namespace>("", SYSTEM);
+    let seconds = system.and_then(|it| annotation(&it.metadata, NODE_EVICTION_SECONDS));
+    seconds.and_then(parse_eviction_delay).unwrap_or_default()
+}
 
 /// What the leader takes a node for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +85,9 @@ pub struct Judgement {
     pub ready: bool,
     /// It lives and has said for [`Timings::unready`] that it is not ready.
     pub long_unready: bool,
-    /// It has been dead for [`Timings::given_up`].
+    /// The cluster has an [`eviction_delay`], and the node has not exceeded it.
+    pub keeps_pods: bool,
+    /// It has been dead for [`Timings::given_up`] beyond the eviction delay.
     pub given_up: bool,
     /// Since when, on the leader's monotonic clock, it has had each taint with the effect `NoExecute`, by key.
     pub tainted: BTreeMap<String, Duration>,
@@ -95,6 +110,7 @@ struct Known {
     last_death: Duration,
     unready_since: Option<Duration>,
     long_unready: bool,
+    keeps_pods: bool,
     given_up: bool,
     tainted: BTreeMap<String, Duration>,
 }
@@ -111,6 +127,8 @@ pub struct Health {
     last_look: Duration,
     /// Nobody dies before this.
     judge_from: Duration,
+    /// How long a dead node keeps its pods.
+    grace: Duration,
 }
 
 impl Health {
@@ -124,7 +142,13 @@ impl Health {
             reports: BTreeMap::new(),
             last_look: now,
             judge_from: now + timings.silence,
+            grace: Duration::ZERO,
         }
+    }
+
+    /// Sets the cluster's [`eviction_delay`]. It takes effect at the next [`Health::look`].
+    pub fn set_eviction_delay(&mut self, delay: Duration) {
+        self.grace = self.timings.eviction_grace(delay);
     }
 
     /// A Node is there, has changed, or is gone (`None`). Gives whether its judgement may differ now.
@@ -134,7 +158,8 @@ impl Health {
             return self.nodes.remove(name).is_some();
         };
         let is_new = !self.nodes.contains_key(name);
-        let known = self.nodes.entry(name.to_owned()).or_insert_with(|| Known::new(node, now));
+        let new = || Known { keeps_pods: !self.grace.is_zero(), ..Known::new(node, now) };
+        let known = self.nodes.entry(name.to_owned()).or_insert_with(new);
         let keys = || taint::no_execute(node).map(|taint| taint.key.clone());
         let before = known.tainted.len();
         known.tainted.retain(|key, _| keys().any(|present| present == *key));
@@ -200,11 +225,16 @@ impl Health {
         for (name, known) in &mut self.nodes {
             let life = if *name == self.me { Life::Alive } else { look.judge(name, known) };
             let long = known.unready_since.is_some_and(|at| now >= at + timings.unready);
-            let is_late =
-                known.given_up || (look.may_die && now >= known.last_death + timings.given_up);
-            let given_up = [life, known.life] == [Life::Dead; 2] && is_late;
-            if (life, long, given_up) != (known.life, known.long_unready, known.given_up) {
-                (known.long_unready, known.given_up) = (long, given_up);
+            let stays_dead = [life, known.life] == [Life::Dead; 2];
+            let is_dead_for = |span| look.may_die && now.saturating_sub(known.last_death) >= span;
+            let is_overdue = stays_dead && (!known.keeps_pods || is_dead_for(self.grace));
+            let keeps_pods = !self.grace.is_zero() && !is_overdue;
+            let failover = self.grace.saturating_add(timings.given_up);
+            let given_up = stays_dead && (known.given_up || is_dead_for(failover));
+            let flags = (long, keeps_pods, given_up);
+            if life != known.life || flags != (known.long_unready, known.keeps_pods, known.given_up)
+            {
+                (known.long_unready, known.keeps_pods, known.given_up) = flags;
                 known.enter(life, &timings, now);
                 changed.push(name.clone());
             }
@@ -220,6 +250,7 @@ impl Health {
             life: known.life,
             ready: known.ready,
             long_unready: known.long_unready,
+            keeps_pods: known.keeps_pods,
             given_up: known.given_up,
             tainted: known.tainted.clone(),
         })
@@ -283,6 +314,7 @@ impl Known {
             last_death: now,
             unready_since: None,
             long_unready: false,
+            keeps_pods: false,
             given_up: false,
             tainted: BTreeMap::new(),
         }

@@ -1,6 +1,7 @@
 //! Eviction by taints: pods leave a node whose `NoExecute` taints they do not tolerate, or no longer tolerate.
 //!
-//! No toleration is added to pods that have none, so what a dead node ran is replaced at once. The old pod stays, terminating,
+//! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction delay](crate::health::eviction_delay),
+//! which takes the place of Kubernetes' default toleration. The old pod stays, terminating,
 //! until its node confirms that it has ended or the Node is removed: nobody else can know.
 //!
 //! On a machine that reboots for its upgrade, pods that nobody manages stay and start again after it: nobody would make them anew. Those
@@ -63,11 +64,12 @@ impl Controller for TaintEviction {
         if taints.is_empty() {
             return plan;
         }
+        let keeps_pods = world.judgement(&key.name).is_some_and(|it| it.keeps_pods);
         let reboots = is_being_upgraded(node);
         let leaves = |pod: &Pod| pod.active() && !(reboots && pod.metadata.controller().is_none());
         for pod in world.pods_on(&key.name).filter(|pod| leaves(pod)) {
             let since = |taint: &Taint| since(world, &key.name, taint, now);
-            match remaining(pod, &taints, since, now) {
+            match remaining(pod, &taints, keeps_pods, since, now) {
                 None => {}
                 Some(Duration::ZERO) => evict(world, pod, now, &mut plan),
                 Some(left) => plan.wake(left),
@@ -93,6 +95,7 @@ fn since(world: &World, node: &str, taint: &Taint, now: Now) -> Duration {
 fn remaining(
     pod: &Pod,
     taints: &[&Taint],
+    keeps_pods: bool,
     since: impl Fn(&Taint) -> Duration,
     now: Now,
 ) -> Option<Duration> {
@@ -102,7 +105,8 @@ fn remaining(
         let covering = tolerations.iter().filter(|toleration| covers(toleration, taint));
         let Some(limit) = covering.map(seconds).max_by_key(|limit| limit.unwrap_or(Duration::MAX))
         else {
-            return Some(Duration::ZERO);
+            let is_delayed = keeps_pods && taint.key == taint::UNREACHABLE;
+            return (!is_delayed).then_some(Duration::ZERO);
         };
         limit.map(|limit| limit.saturating_sub(since(taint).min(age)))
     };

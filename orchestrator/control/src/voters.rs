@@ -128,6 +128,8 @@ const MOST: usize = 5;
 #[derive(Debug, Clone)]
 pub struct Council {
     patience: Patience,
+    /// No voter loses its seat sooner than its pods.
+    eviction_delay: Duration,
     /// The most voters.
     most: usize,
     /// By identity key.
@@ -145,7 +147,12 @@ impl Council {
     #[must_use]
     pub fn new(patience: Patience, most: Option<usize>) -> Self {
         let most = most.unwrap_or(MOST).max(1);
-        Self { patience, most, attendance: BTreeMap::new() }
+        Self { patience, eviction_delay: Duration::ZERO, most, attendance: BTreeMap::new() }
+    }
+
+    /// Sets the cluster's [eviction delay](crate::health::eviction_delay), the lower bound of [`Patience::away`].
+    pub fn set_eviction_delay(&mut self, delay: Duration) {
+        self.eviction_delay = delay;
     }
 
     /// Looks who is there, and says what to do. What it said before has been done by now, or failed.
@@ -159,7 +166,9 @@ impl Council {
         if members.unsettled {
             return Some(Change::Settle);
         }
-        Hall { people: &people, most: self.most, patience: self.patience }.next()
+        let away = self.patience.away.max(self.eviction_delay);
+        Hall { people: &people, most: self.most, patience: Patience { away, ..self.patience } }
+            .next()
     }
 
     /// Everybody who is a member or a machine, with how long they have been here or away.

@@ -22,6 +22,7 @@
 
 mod attempts;
 pub mod bugs;
+mod eviction_delay;
 mod extenders;
 mod seats;
 mod term;

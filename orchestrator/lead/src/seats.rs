@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use podium_api::{Pipeline, User, calls};
 use podium_control::World;
+use podium_control::health::eviction_delay;
 use podium_control::voters::{Change, Council, Member, Members, Patience, contenders, corrections};
 use podium_store::{Electorate, MemberChange, MemberId, Roll, StoreError};
 use podium_types::Step;
@@ -68,6 +69,7 @@ impl TermSeats {
         }
         let roll = self.seats.electorate.roll()?;
         let members = members(&roll);
+        self.council.set_eviction_delay(eviction_delay(world));
         let Some(change) = self.council.look(&members, &contenders(world), now) else {
             return correct(pipeline, corrections(world, &members));
         };

@@ -22,7 +22,7 @@ use crate::attempts::Pass;
 use crate::bugs::{self, Bug};
 use crate::seats::TermSeats;
 use crate::term_store::TermStore;
-use crate::{AGAIN, Leading, Surroundings, extenders, waiting};
+use crate::{AGAIN, Leading, Surroundings, eviction_delay, extenders, waiting};
 
 /// Where objects of the API are in the store.
 const ROOT: &str = "/registry/";
@@ -74,6 +74,7 @@ impl<'a> Term<'a> {
             Arc::new(TermStore::new(Arc::clone(&leading.store), standing.term));
         let pipeline = leading.pipeline.clone().with_store(Arc::clone(&store));
         let servers = surroundings.servers();
+        eviction_delay::publish(&pipeline, &leading.settings).await?;
         bootstrap::ensure(&pipeline, &servers, leading.port).await?;
         pipeline.barrier().await?;
         let failed = |error| Status::from_store(&error);

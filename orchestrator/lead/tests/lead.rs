@@ -64,10 +64,14 @@ fn pipeline(store: &Arc<dyn StoreHandle>) -> Pipeline {
 
 /// Leads until `story` is over.
 fn lead_during<T>(pipeline: &Pipeline, story: impl Future<Output = T>) -> T {
+    lead_with(Settings::default(), pipeline, story)
+}
+
+fn lead_with<T>(settings: Settings, pipeline: &Pipeline, story: impl Future<Output = T>) -> T {
     let leading = Leading {
         store: Arc::clone(pipeline.store()),
         pipeline: pipeline.clone(),
-        settings: Settings::default(),
+        settings,
         port: 6443,
         seats: None,
     };
@@ -132,4 +136,28 @@ fn write_for_another_term_is_refused() {
         matches!(refused, Err(podium_store::StoreError::NotLeader { .. })),
         "{refused:?} in term {term}"
     );
+}
+
+#[test]
+fn cloud_eviction_default_applies_only_to_a_new_cluster() {
+    // Each term: whether the leader is on a cloud, its config, and the stored delay.
+    let created_on_cloud =
+        [(true, None, Some("60")), (false, None, Some("60")), (true, Some(9), Some("9"))];
+    let existing = [(false, None, None), (true, None, None), (false, Some(90), Some("90"))];
+    for terms in [created_on_cloud, existing] {
+        let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+        let pipeline = pipeline(&store);
+        for (term, (on_cloud, eviction_seconds, expected)) in terms.into_iter().enumerate() {
+            let leader = format!("n{term}");
+            let settings = Settings { leader, on_cloud, eviction_seconds, ..Settings::default() };
+            let leases = ObjectKey::prefix(&resources::LEASES, None);
+            let mut leases = store.watch(&leases, store.local().revision()).expect("a watch");
+            lead_with(settings, &pipeline, leases.next()).expect("the leader's Lease");
+            let (state, key) = (store.local(), ObjectKey::of_namespace("kube-system"));
+            let system = &state.get(&key.storage_key()).expect("the namespace").value;
+            let system: Value = serde_json::from_slice(system).expect("JSON");
+            let stored = &system["metadata"]["annotations"]["podium.dev/node-eviction-seconds"];
+            assert_eq!(stored.as_str(), expected, "term {term}");
+        }
+    }
 }

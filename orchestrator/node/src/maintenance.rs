@@ -38,6 +38,11 @@ const SESSIONS: Bounds = Bounds { all: 16, each: 4 };
 /// What the larger EFI system partition takes three of.
 const IMAGE_BYTES_MAX: usize = 85 << 20;
 
+/// Whether the firmware's DMI data identifies a known cloud. Makes no network request.
+pub(crate) fn is_on_cloud() -> bool {
+    metadata::of_this_machine().is_some()
+}
+
 /// Returns when the machine ends.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let machine = init_events::listen()?;

@@ -14,7 +14,7 @@ use crate::status::Status;
 impl Pipeline {
     /// The same without webhooks and policies: for what has to be there before any of them can be.
     #[must_use]
-    pub(crate) fn unhindered(&self) -> Self {
+    pub fn unhindered(&self) -> Self {
         let mut pipeline = self.clone();
         pipeline.admission.configured.clear();
         pipeline

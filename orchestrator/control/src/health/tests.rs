@@ -424,3 +424,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn volume_failover_follows_the_eviction_delay() {
+    for (delay, evicted, failed_over) in [(0, 3_500, 6_500), (60_000, 60_000, 63_000)] {
+        let mut health = Health::new(Timings::default(), "n0", ms(0));
+        health.set_eviction_delay(ms(delay));
+        for name in ["n0", "n1"] {
+            health.observe(name, Some(&node(name, "True", false)), ms(0));
+        }
+        for now in (0..70_000).step_by(250) {
+            health.look(ms(now));
+            let it = health.judgement("n1").expect("a judgement");
+            let is_dead = it.life == Life::Dead;
+            assert_eq!(
+                (is_dead, is_dead && !it.keeps_pods, it.given_up),
+                (now >= 3_500, now >= evicted, now >= failed_over),
+                "at {now} ms"
+            );
+        }
+    }
+}

@@ -3,7 +3,7 @@
 //! What they add up to, for a machine that dies at the worst moment: 3.5 s of silence, up to 0.3 s until another node's beat says
 //! the same, up to 0.25 s until the leader looks, and four commits (taint, eviction, replacement, binding). That is under the
 //! 5 s which the simulator holds it to. If the leader died with it, an election (under 1 s) comes before, and the new leader has to hear
-//! for itself who is silent; the sum is under 8 s.
+//! for itself who is silent; the sum is under 8 s. An eviction delay replaces the 3.5 s in these sums.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ pub struct Timings {
     /// beats: where one message in five is lost, all five are lost once in 3,000 times, and on the way to a second
     /// node too once in ten million. Ten small messages a second to each voter cost less than the store's own heartbeats.
     pub beat: Duration,
-    /// A node that was not heard for this long is taken for dead, if others agree. Long enough for a pause of 2 s (a live
-    /// migration, a full disk's flush, a switch that learns its ports) and for an election; short enough that its pods run elsewhere
-    /// within 5 s.
+    /// A node that was not heard for this long is taken for dead, if others agree. Long enough for a pause of 2 s
+    /// and for an election; short enough that traffic avoids the node within 5 s. Longer pauses are covered by the cluster's
+    /// [eviction delay](super::eviction_delay).
     pub silence: Duration,
     /// A leader that has no word of others about a silent node, though some could have heard it, waits this long for one. Three
     /// silences: those who could tell are heard again or dead themselves by then.
@@ -68,6 +68,12 @@ impl Default for Timings {
 }
 
 impl Timings {
+    /// The part of an [eviction delay](super::eviction_delay) that remains when a node is declared dead.
+    #[must_use]
+    pub fn eviction_grace(&self, delay: Duration) -> Duration {
+        delay.saturating_sub(self.silence)
+    }
+
     /// Everything that races a machine's speed, this many times slower: for emulated machines.
     #[must_use]
     pub fn scaled(self, factor: u32) -> Self {

@@ -441,3 +441,59 @@ proptest! {
         }
     }
 }
+
+/// Six pods behind a Service in a cluster with an eviction delay of 60 s.
+fn with_eviction_delay() -> Cluster {
+    let mut cluster = led(3);
+    let mut system = objects::namespace("kube-system");
+    system["metadata"]["annotations"] = json!({"podium.dev/node-eviction-seconds": "60"});
+    cluster.put(system);
+    cluster.put(objects::deployment("web", 6, "image:1"));
+    cluster.put(objects::service("web", "web"));
+    cluster.settle_for(FIVE);
+    cluster
+}
+
+fn ready_endpoints_on(cluster: &Cluster, node: &str) -> usize {
+    let slices = cluster.api.list(&resources::ENDPOINT_SLICES);
+    let endpoints = slices.iter().filter_map(|(_, it)| it["endpoints"].as_array()).flatten();
+    endpoints.filter(|it| it["nodeName"] == node && it["conditions"]["ready"] == true).count()
+}
+
+#[test]
+fn paused_node_loses_its_endpoints_and_keeps_its_pods() {
+    let mut cluster = with_eviction_delay();
+    let before = cluster.active();
+    assert_eq!(ready_endpoints_on(&cluster, "n2"), 2);
+    // Each pause doubles the probation, until the taint stays for longer than the delay.
+    for leader in ["n1", "n1", "n1", "n1", "n1", "n1", "n3"] {
+        cluster.silence("n2", true);
+        cluster.settle_for(FIVE);
+        assert_eq!(ready_endpoints_on(&cluster, "n2"), 0);
+        assert_eq!(taints(&cluster, "n2"), ["unreachable:NoSchedule", "unreachable:NoExecute"]);
+        if leader != "n1" {
+            cluster.lead(leader);
+        }
+        cluster.settle_for(Duration::from_secs(25));
+        cluster.silence("n2", false);
+        cluster.settle_for(Duration::from_secs(70));
+        assert!(taints(&cluster, "n2").is_empty());
+        assert_eq!(cluster.active(), before);
+    }
+}
+
+#[test]
+fn eviction_waits_for_the_delay_unless_the_pod_has_its_own_toleration() {
+    let mut cluster = with_eviction_delay();
+    cluster.put(tolerating(Some(10)));
+    cluster.settle_for(FIVE);
+    let staying = |cluster: &Cluster| {
+        pods_on(cluster, "n2").iter().filter(|(_, pod)| pods::active(pod)).count()
+    };
+    cluster.silence("n2", true);
+    for (seconds, expected) in [(12, 3), (3, 2), (44, 2), (2, 0)] {
+        cluster.settle_for(Duration::from_secs(seconds));
+        assert_eq!(staying(&cluster), expected, "after {seconds} more seconds");
+    }
+    assert_eq!(serving(&cluster), 6);
+}

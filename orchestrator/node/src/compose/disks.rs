@@ -63,7 +63,12 @@ impl Parts {
             address,
             timings: Timings::default().scaled(self.config.timings.factor.max(1)),
             state: Arc::clone(&self.state),
-            absence: Arc::new(Absence::new(Arc::clone(&client), directory, board)),
+            absence: Arc::new(Absence::new(
+                Arc::clone(&self.state),
+                Arc::clone(&client),
+                directory,
+                board,
+            )),
             client,
             disks,
             agent: OnceLock::new(),

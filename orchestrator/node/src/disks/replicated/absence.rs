@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use podium_announce::standing::silence_of_most;
 use podium_api::client::SharedClient;
+use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::object::list_at;
+use podium_types::kinds::core::namespace::{NODE_EVICTION_SECONDS, parse_eviction_delay};
+use podium_types::namespace::SYSTEM;
+use podium_types::object::{annotation, list_at};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -23,6 +26,7 @@ const BELIEVE: Duration = Duration::from_secs(20);
 
 /// See the module.
 pub(crate) struct Absence {
+    state: Arc<dyn StoreHandle>,
     client: SharedClient,
     directory: watch::Receiver<Directory>,
     /// Of the node's heart, once that beats.
@@ -38,20 +42,33 @@ struct Other {
 
 impl Absence {
     pub(crate) fn new(
+        state: Arc<dyn StoreHandle>,
         client: SharedClient,
         directory: watch::Receiver<Directory>,
         board: Arc<OnceLock<(Arc<Board>, Instant)>>,
     ) -> Self {
-        Self { client, directory, board, others: Mutex::default() }
+        Self { state, client, directory, board, others: Mutex::default() }
     }
 
-    /// Whether most voters have been silent for so long that they take this node for dead, if they live.
+    /// How long this node keeps its pods after the leader has declared it dead.
+    pub(super) fn eviction_grace(&self) -> Duration {
+        let grace = || {
+            let (state, key) = (self.state.local(), ObjectKey::of_namespace(SYSTEM).storage_key());
+            let system = serde_json::from_slice(&state.get(&key)?.value).ok()?;
+            let delay = parse_eviction_delay(annotation(&system, NODE_EVICTION_SECONDS)?)?;
+            Some(self.board.get()?.0.timings().eviction_grace(delay))
+        };
+        grace().unwrap_or_default()
+    }
+
+    /// Whether most voters have been silent for so long that they evict this node's pods, if they live.
     pub(super) fn is_cut_off(&self) -> bool {
         let Some((board, began)) = self.board.get() else { return false };
         let directory = self.directory.borrow();
         let voters = directory.iter().filter(|(_, entry)| entry.voter);
         let silence = silence_of_most(voters.map(|(name, _)| board.silence_of(name)).collect());
-        silence.min(began.elapsed()) >= board.timings().silence
+        silence.min(began.elapsed())
+            >= board.timings().silence.saturating_add(self.eviction_grace())
     }
 
     /// By the last answer, without waiting for the next.

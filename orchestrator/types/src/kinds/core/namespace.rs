@@ -1,6 +1,7 @@
 //! Namespace: a room for names.
 
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -21,6 +22,15 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "namespaces");
 
 /// The annotation that makes a namespace a tenant: how much of the cluster is its due, beside the weights of other tenants.
 pub const WEIGHT: &str = "podium.dev/weight";
+
+/// The annotation of `kube-system` that holds the cluster's eviction delay: seconds from a node's last heartbeat until its pods are evicted.
+pub const NODE_EVICTION_SECONDS: &str = "podium.dev/node-eviction-seconds";
+
+/// Parses a value of [`NODE_EVICTION_SECONDS`].
+#[must_use]
+pub fn parse_eviction_delay(seconds: &str) -> Option<Duration> {
+    seconds.parse().ok().filter(|it| (5..=3600).contains(it)).map(Duration::from_secs)
+}
 
 /// Namespaces go one by one.
 const VERBS: &[Verb] =
@@ -77,6 +87,14 @@ impl Rules for Namespace {
                 &root.child("metadata").child("annotations").key(WEIGHT),
                 weight,
                 detail,
+            );
+        }
+        let delay = object::annotation(object, NODE_EVICTION_SECONDS);
+        if let Some(delay) = delay.filter(|it| parse_eviction_delay(it).is_none()) {
+            report.invalid(
+                &root.child("metadata").child("annotations").key(NODE_EVICTION_SECONDS),
+                delay,
+                "must be a whole number between 5 and 3600",
             );
         }
         let path = root.child("spec");
