@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use podium_pod::{Answer, PodCommand, PodEvent, PodRecord};
 use podium_shim_protocol as protocol;
+use podium_types::containment::{contain, contain_future};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 
 use crate::interface::PodRef;
 use crate::records;
@@ -20,6 +21,8 @@ use crate::sandbox::describe;
 use crate::shim::Subscription;
 use crate::usage::census::Start;
 use runtime::PodRuntime;
+
+const COMPONENT: &str = "kubelet";
 
 /// The way from a pod's effects to who decides.
 #[derive(Clone)]
@@ -66,7 +69,8 @@ impl PodEffects {
     pub(crate) fn begin(self: &Arc<Self>, command: PodCommand) {
         match command {
             PodCommand::ReportStatus(status) => {
-                self.start.see(&status, &self.runtime.host);
+                // A panic here costs one sample of a metric.
+                let _logged = contain(COMPONENT, || self.start.see(&status, &self.runtime.host));
                 self.reporter.report(*status);
             }
             PodCommand::DeleteObject => self.reporter.delete(),
@@ -76,8 +80,13 @@ impl PodEffects {
             command => {
                 let (effects, dispatch) = (Arc::clone(self), command.dispatch());
                 tokio::spawn(async move {
-                    if let Some(event) = effects.carry_out(command).await {
-                        effects.answers.event(event);
+                    let work = std::pin::pin!(effects.carry_out(command.clone()));
+                    match contain_future(COMPONENT, work).await {
+                        Ok(Some(event)) => effects.answers.event(event),
+                        Ok(None) => {}
+                        Err(panic) => {
+                            return effects.answers.send(Answer::Panicked(Box::new(command), panic));
+                        }
                     }
                     effects.answers.send(Answer::Done(dispatch));
                 });
@@ -96,7 +105,7 @@ impl PodEffects {
 
     async fn persist(&self, record: Box<PodRecord>) -> Option<PodEvent> {
         let dir = self.runtime.host.config.pod_dir(&self.runtime.name.uid);
-        let written = tokio::task::spawn_blocking(move || records::write(&dir, &record)).await;
+        let written = run_blocking(move || records::write(&dir, &record)).await;
         let error = match written {
             Ok(Ok(())) => return None,
             Ok(Err(error)) => describe(&error),
@@ -162,6 +171,14 @@ impl PodEffects {
         // No holder of the lock can leave it half changed.
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Runs blocking work of a command. Its panic continues in the command's task, and so quarantines the pod.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let result = tokio::task::spawn_blocking(|| contain(COMPONENT, work)).await?;
+    Ok(result.unwrap_or_else(|panic| panic.resume()))
 }
 
 /// Waits until everything that an ended shim said has been passed on.

@@ -10,6 +10,8 @@ mod claims;
 mod csi;
 #[path = "node/mounts.rs"]
 mod mounts;
+#[path = "node/panics.rs"]
+mod panics;
 #[path = "node/pods.rs"]
 mod pods;
 #[path = "node/shims.rs"]

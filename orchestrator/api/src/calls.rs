@@ -1,13 +1,16 @@
 //! Steps, made as calls of the pipeline; and tokens, which are no step, as nothing is written.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 
 use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _};
+use podium_types::containment::{Panic, contain_future};
 use podium_types::{ObjectKey, Step, object};
 use serde_json::{Value, json};
 
 use crate::auth::User;
+use crate::panics::COMPONENT;
 use crate::patch::Patch;
 use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};
 use crate::status::Status;
@@ -22,6 +25,22 @@ pub async fn make_all(
     user: &User,
     steps: Vec<Step>,
 ) -> Vec<Result<u64, Status>> {
+    make_all_contained(pipeline, user, steps).await.into_iter().map(or_internal_error).collect()
+}
+
+/// The result of a call, or its panic.
+pub type Attempt = Result<Result<u64, Status>, Panic>;
+
+fn or_internal_error(attempt: Attempt) -> Result<u64, Status> {
+    attempt.map_err(|panic| Status::panicked(&panic))?
+}
+
+/// [`make_all`] for a caller that handles panics itself. A panic in one call does not stop the others.
+pub async fn make_all_contained(
+    pipeline: &Pipeline,
+    user: &User,
+    steps: Vec<Step>,
+) -> Vec<Attempt> {
     let (mut created, mut calls) = (BTreeMap::<_, Created>::new(), Vec::new());
     for (place, step) in steps.into_iter().enumerate() {
         match step {
@@ -32,15 +51,23 @@ pub async fn make_all(
                 created.objects.push(object);
             }
             step => {
-                calls.push(async move { vec![(place, make(pipeline, user, step).await)] }.boxed());
+                calls.push(
+                    async move { vec![(place, attempt(pipeline, user, step).await)] }.boxed(),
+                );
             }
         }
     }
     for ((resource, namespace), Created { places, objects }) in created {
         let create = async move {
             let answers = match pipeline.collection(&resource, &namespace) {
-                Ok(target) => pipeline.create_all(user, &target, &objects).await,
-                Err(status) => vec![Err(status); places.len()],
+                Ok(target) => {
+                    let create = pin!(pipeline.create_all(user, &target, &objects));
+                    match contain_future(COMPONENT, create).await {
+                        Ok(answers) => answers.into_iter().map(Ok).collect(),
+                        Err(panic) => vec![Err(panic); places.len()],
+                    }
+                }
+                Err(status) => vec![Ok(Err(status)); places.len()],
             };
             places.into_iter().zip(answers).collect()
         };
@@ -65,6 +92,22 @@ struct Created {
 /// # Errors
 /// The pipeline's. Of a Bind, the first of the pods' that were refused; others may have been bound.
 pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
+    or_internal_error(attempt(pipeline, user, step).await)
+}
+
+async fn attempt(pipeline: &Pipeline, user: &User, step: Step) -> Attempt {
+    let target = match &step {
+        Step::Update { key, .. }
+        | Step::Patch { key, .. }
+        | Step::Delete { key, .. }
+        | Step::Evict { pod: key, .. } => Some(key.clone()),
+        Step::Create { .. } | Step::Bind { .. } => None,
+    };
+    let result = contain_future(COMPONENT, pin!(dispatch(pipeline, user, step))).await;
+    result.map_err(|panic| Panic { culprit: target.map(Box::new), ..panic })
+}
+
+async fn dispatch(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
     let options = WriteOptions::default();
     match step {
         Step::Create { resource, object } => {

@@ -28,6 +28,7 @@ mod fairness;
 pub mod http;
 pub mod machines;
 mod memory;
+pub mod panics;
 pub mod patch;
 pub mod pipeline;
 pub mod registry;

@@ -69,6 +69,8 @@ mod limits;
 mod machines;
 #[path = "server/page.rs"]
 mod page;
+#[path = "server/panics.rs"]
+mod panics;
 #[path = "server/prometheus.rs"]
 mod prometheus;
 #[path = "server/proxy.rs"]
@@ -430,6 +432,9 @@ impl PodStreams for Scripted {
         _: &'a Value,
         options: LogOptions,
     ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
+        if let Some(faulty) = panics::inject(&options) {
+            return Box::pin(async { Ok(faulty) });
+        }
         let said = format!("{options:?}\n");
         Box::pin(async move {
             let first = stream::iter([Ok(Bytes::from(said))]);

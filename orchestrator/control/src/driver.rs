@@ -43,12 +43,14 @@
 //! - Keys are planned in the order in which they were asked for; in a long queue those go first that keep alive what runs. A key whose
 //!   plan goes through thousands of things rests after it, so it takes a small part of the leader's time however often it is asked for.
 //! - Who is behind says so ([`Backlog`]), and records no Events but warnings meanwhile.
+//! - A panic in the work for one object suspends only that work (`quarantine`).
 //! - The actions are a function of the inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_types::containment::{Panic, contain};
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
@@ -64,11 +66,13 @@ use crate::scheduler::extenders::{Answer, Question};
 use crate::world::{Change, ObjectEvent, World};
 
 mod backlog;
+mod quarantine;
 mod queue;
 #[cfg(test)]
 mod tests;
 
 use backlog::Bulletin;
+use quarantine::Quarantine;
 
 pub use backlog::Backlog;
 pub use queue::{Queue, TaskKey};
@@ -162,6 +166,8 @@ pub enum CallResult {
     },
     /// It may have been committed, or may yet be.
     Unknown,
+    /// The API panicked. As with `Unknown`, the call may have been committed.
+    Panicked(Panic),
     /// It was not made, because the call it comes after was not done.
     Skipped,
 }
@@ -225,6 +231,7 @@ struct Run {
 enum Outcome {
     Done,
     Failed,
+    Panicked,
 }
 
 /// The loop around all controllers.
@@ -242,6 +249,7 @@ pub struct Driver {
     health: Option<Health>,
     meter: Meter,
     bulletin: Bulletin,
+    quarantine: Quarantine,
     /// How many Events were left out.
     untold: u64,
 }
@@ -263,17 +271,12 @@ impl Driver {
             health: None,
             meter: Meter::default(),
             bulletin: Bulletin::default(),
+            quarantine: Quarantine::default(),
             untold: 0,
         };
         driver.queue.reached(driver.world.revision());
-        for object in driver.world.objects() {
-            let change = Change {
-                key: object.key.clone(),
-                revision: object.revision,
-                before: None,
-                after: Some(object.clone()),
-            };
-            ask(&driver.controllers, &mut driver.queue, |it| it.keys_for(&driver.world, &change));
+        for object in driver.world.objects().cloned().collect::<Vec<_>>() {
+            driver.enqueue(&Change::added(object));
         }
         driver
     }
@@ -327,6 +330,7 @@ impl Driver {
             look,
             self.meter.next_round(&self.world),
             self.bulletin.next_look(),
+            self.quarantine.next_retry(),
         ]
         .into_iter()
         .flatten()
@@ -337,6 +341,7 @@ impl Driver {
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         self.queue.set_time(now.monotonic);
+        self.quarantine.now = now.monotonic;
         match input {
             Input::Observed { events, through } => {
                 self.observe(&events, through, now.monotonic, &mut actions);
@@ -370,7 +375,9 @@ impl Driver {
         }
         self.look(now.monotonic);
         self.queue.wake(now.monotonic);
+        self.retry_quarantined();
         self.start_runs(now, &mut actions);
+        actions.extend(self.report_quarantined(now));
         let notes = self.bulletin.look(&self.world, &self.backlog(now), now);
         actions.extend((!notes.is_empty()).then_some(Action::Report(notes)));
         actions
@@ -433,7 +440,8 @@ impl Driver {
                 let (key, reason) = (event.key.clone(), reason.to_string());
                 actions.push(Action::Unreadable { key, reason });
             }
-            ask(&self.controllers, &mut self.queue, |it| it.keys_for(&self.world, &change));
+            self.quarantine.changed(&change.key);
+            self.enqueue(&change);
         }
         self.world.complete(through);
         self.queue.reached(self.world.revision());
@@ -448,15 +456,17 @@ impl Driver {
                 return;
             }
             let (controllers, world) = (&self.controllers, &self.world);
-            let family = |task: &TaskKey| controllers[task.controller].family(world, &task.key);
+            let family = |task: &TaskKey| {
+                let it = &controllers[task.controller];
+                contain(it.name(), || it.family(world, &task.key))
+                    .unwrap_or_else(|_| task.key.clone())
+            };
             let Some(task) = self.queue.start(family) else { return };
-            let controller = &self.controllers[task.controller];
-            let mut plan = controller.plan(&self.world, &task.key, now);
+            let (mut plan, breadth) = self.plan(&task, now).unwrap_or_default();
             if let Some(errands) = plan.errands.take() {
                 actions.extend(self.world.cases.note(*errands).into_iter().map(Action::Consult));
             }
             plans += 1 + plan.steps.len();
-            let breadth = controller.breadth(&self.world, &task.key);
             if breadth >= BROAD {
                 self.queue.rest(&task, REST.saturating_mul(breadth.try_into().unwrap_or(u32::MAX)));
                 plans = MOST_PLANS;
@@ -473,7 +483,7 @@ impl Driver {
             {
                 continue;
             }
-            let name = controller.name();
+            let name = self.controllers[task.controller].name();
             let (at_once, reports): (Vec<_>, Vec<_>) =
                 plan.reports.into_iter().partition(|report| report.of.is_none());
             self.tell(at_once.iter().map(|report| &report.notice), now, actions);
@@ -494,7 +504,7 @@ impl Driver {
     fn finish(&mut self, now: Now, id: RunId, results: &[CallResult], actions: &mut Vec<Action>) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         let mut fence = false;
-        let mut notices = Vec::new();
+        let (mut notices, mut panics) = (Vec::new(), Vec::new());
         for (index, verb) in run.verbs.iter().enumerate() {
             match results.get(index).unwrap_or(&CallResult::Unknown) {
                 CallResult::Done { revision } => {
@@ -514,17 +524,30 @@ impl Driver {
                 CallResult::Refused { message } => {
                     run.outcome = Outcome::Failed;
                     let controller = &self.controllers[run.task.controller];
-                    notices.extend(controller.refused(&self.world, &run.task.key, *verb, message));
+                    let refused = || controller.refused(&self.world, &run.task.key, *verb, message);
+                    notices.extend(contain(controller.name(), refused).ok().flatten());
                 }
+                CallResult::Panicked(panic) => panics.push(panic),
                 CallResult::Skipped => {}
             }
         }
         let controller = &self.controllers[run.task.controller];
-        let note = notices.first().and_then(|first| controller.hindered(&self.world, first, now));
+        let note = notices.first().and_then(|first| {
+            contain(controller.name(), || controller.hindered(&self.world, first, now)).ok()?
+        });
         actions.extend(note.map(|step| Action::Report(vec![step])));
         let reports = std::mem::take(&mut run.reports).into_iter();
         let reports = reports.filter(|report| report.of.is_some_and(|deed| is_done(deed, results)));
         notices.extend(reports.map(|report| report.notice));
+        if !panics.is_empty() {
+            (fence, run.outcome) = (true, Outcome::Panicked);
+        }
+        let task = run.task.clone();
+        panics.dedup();
+        for panic in panics {
+            self.panicked(&task, panic);
+        }
+        self.survived(&task);
         self.tell(notices.iter(), now, actions);
         if fence {
             actions.push(Action::Fence { run: id });
@@ -567,7 +590,8 @@ impl Driver {
         let Some(run) = self.runs.remove(&id) else { return };
         self.waiting.remove(&id);
         match run.outcome {
-            Outcome::Done => {
+            // After a panic the quarantine has the back-off, which a change of the object ends.
+            Outcome::Done | Outcome::Panicked => {
                 self.queue.done(now.monotonic, &run.task, run.revision, run.wake_after);
             }
             Outcome::Failed => self.queue.failed(now.monotonic, &run.task, run.revision),
@@ -592,9 +616,13 @@ fn is_done(deed: Deed, results: &[CallResult]) -> bool {
     match results.get(deed.step) {
         Some(CallResult::Done { .. }) => true,
         Some(CallResult::Partly { refused, .. }) => !refused.contains(&deed.place),
-        Some(CallResult::Refused { .. } | CallResult::Unknown | CallResult::Skipped) | None => {
-            false
-        }
+        Some(
+            CallResult::Refused { .. }
+            | CallResult::Unknown
+            | CallResult::Skipped
+            | CallResult::Panicked(_),
+        )
+        | None => false,
     }
 }
 

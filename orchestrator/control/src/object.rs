@@ -344,6 +344,19 @@ impl Object {
         object(Arc::new(Metadata::new(metadata, shared)), view, defect)
     }
 
+    /// The object with only its metadata, after reading or indexing the rest has panicked.
+    pub(crate) fn opaque(
+        key: &Arc<ObjectKey>,
+        revision: u64,
+        json: &[u8],
+        shared: &mut Shared,
+    ) -> Self {
+        let Head { api_version, kind, metadata } = read(json).unwrap_or_default();
+        let metadata = Arc::new(Metadata::new(metadata, shared));
+        let view = View::Bare(Arc::new(Bare { api_version, kind }));
+        Self { key: Arc::clone(key), revision, metadata, view, defect: None }
+    }
+
     /// Its uid; empty if it has none.
     #[must_use]
     pub fn uid(&self) -> &str {

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use podium_types::containment::Panic;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{GroupResource, ObjectKey};
 
@@ -36,6 +37,7 @@ mod domains;
 mod index;
 mod nodes;
 mod objects;
+mod opaque;
 mod shared;
 mod tally;
 #[cfg(test)]
@@ -97,6 +99,16 @@ pub struct Change {
 }
 
 impl Change {
+    /// The change that creates an object.
+    pub(crate) fn added(object: Object) -> Self {
+        Self {
+            key: Arc::clone(&object.key),
+            revision: object.revision,
+            before: None,
+            after: Some(object),
+        }
+    }
+
     /// The object before, if it was of this kind.
     #[must_use]
     pub fn before<T: Typed>(&self) -> Option<&Arc<T>> {
@@ -137,6 +149,10 @@ pub struct World {
     shared: Shared,
     index: Index,
     judgements: BTreeMap<String, Judgement>,
+    /// Objects of which only the metadata is cached, because the rest caused a panic.
+    pub(crate) opaque: BTreeMap<ObjectKey, Panic>,
+    /// Pending pods whose scheduling panicked. [`World::waiting`] omits their lines.
+    pub(crate) quarantined_pods: Vec<Arc<Pod>>,
     /// How far pods are with the scheduler's extenders.
     pub(crate) cases: Cases,
     /// What the last measurement says to each autoscaler, by its uid.
@@ -176,13 +192,7 @@ impl World {
             None => Arc::new(event.key.clone()),
         };
         let revision = event.revision;
-        let after = event.stored.as_ref();
-        let after = after.map(|json| Object::decode(&key, revision, json, &mut self.shared));
-        self.index.replace(before.as_ref(), after.as_ref());
-        match &after {
-            Some(after) => self.objects.insert(after.clone()),
-            None => self.objects.remove(&event.key),
-        }
+        let after = self.replace(&key, before.as_ref(), event);
         self.complete(revision.saturating_sub(1));
         Some(Change { key, revision, before, after })
     }
@@ -196,14 +206,14 @@ impl World {
     /// An object of a kind that controllers look into.
     #[must_use]
     pub fn get<T: Typed>(&self, key: &ObjectKey) -> Option<&Arc<T>> {
-        if key.resource == T::RESOURCE { T::of(&self.objects.get(key)?.view) } else { None }
+        if key.resource == T::RESOURCE { self.typed(self.objects.get(key)?) } else { None }
     }
 
     /// The same, with its metadata.
     #[must_use]
     pub fn whole<T: Typed>(&self, key: &ObjectKey) -> Option<(&Object, &Arc<T>)> {
         let object = self.object(key)?;
-        Some((object, T::of(&object.view)?))
+        Some((object, self.typed(object)?))
     }
 
     /// The object of that kind, namespace (empty: cluster scope) and name.
@@ -269,7 +279,7 @@ impl World {
         &self,
         uid: &str,
     ) -> impl Iterator<Item = (&Arc<ObjectKey>, &Arc<T>)> {
-        self.dependents(uid).filter_map(|object| Some((&object.key, T::of(&object.view)?)))
+        self.dependents(uid).filter_map(|object| Some((&object.key, self.typed(object)?)))
     }
 
     /// ReplicaSets or ControllerRevisions of a namespace that no controller manages. Such pods are in [`World::tallies_of`] no controller.
@@ -310,6 +320,7 @@ impl World {
     /// The Node of this name.
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&Arc<Node>> {
+        self.require_cached(|key| key.resource == Node::RESOURCE && key.name == name);
         self.index.nodes.named(name)?.node.as_ref()
     }
 
@@ -351,7 +362,12 @@ impl World {
 
     /// Pods that are on no node, in lines of those that are alike.
     pub fn waiting(&self) -> impl Iterator<Item = (&Arc<Likeness>, &Arc<Spec>, &Line)> {
-        self.index.waiting.lines()
+        self.index.waiting.lines().filter(|(likeness, spec, _)| {
+            !self
+                .quarantined_pods
+                .iter()
+                .any(|pod| pod.likeness == **likeness && pod.spec == **spec)
+        })
     }
 
     /// How many they are: each count with the name of their scheduler, and whether they may be tried (0), have gates (1) or fit nowhere (2).
@@ -384,6 +400,8 @@ impl World {
         &'a self,
         link: &Link,
     ) -> impl Iterator<Item = &'a T> + use<'a, T> {
+        // An opaque object has no links, so it may be among those that are asked for.
+        self.require_cached(|key| key.resource == T::RESOURCE && key.resource != Pod::RESOURCE);
         let objects = self.keyed(self.index.linked.get(link));
         objects.filter_map(|object| T::of(&object.view)).map(|it| &**it)
     }

@@ -45,7 +45,10 @@ impl Pass {
         let bound = |(pods, result): (&usize, &CallResult)| match result {
             CallResult::Done { .. } => *pods,
             CallResult::Partly { refused, .. } => pods.saturating_sub(refused.len()),
-            CallResult::Refused { .. } | CallResult::Skipped | CallResult::Unknown => 0,
+            CallResult::Refused { .. }
+            | CallResult::Skipped
+            | CallResult::Unknown
+            | CallResult::Panicked(_) => 0,
         };
         let scheduled = self.binds.iter().zip(results).map(bound).sum();
         let failed = self.binds.iter().sum::<usize>() - scheduled;

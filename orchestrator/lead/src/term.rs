@@ -9,12 +9,14 @@ use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::{BoxFuture, Fuse, join, join_all, pending};
 use futures::stream::{BoxStream, FuturesUnordered, Peekable};
 use futures::{FutureExt, StreamExt, select_biased};
+use podium_api::panics::COMPONENT;
 use podium_api::seams::let_others_run;
 use podium_api::{Pipeline, Status, User, bootstrap, calls, scaling};
 use podium_control::autoscaler::Summaries;
 use podium_control::driver::{Action, Call, CallResult, Driver, Input, RunId};
 use podium_control::{ObjectEvent, World, controllers};
 use podium_store::{Standing, StoreHandle, View, Watch, WatchError, WatchEvent};
+use podium_types::containment::contain_future;
 use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
 use podium_types::{ObjectKey, Step};
 
@@ -306,12 +308,14 @@ async fn make_together(
     let bind = async {
         let mut results = Vec::with_capacity(binds.len());
         for (index, pods) in binds {
-            results.push((index, bound(pipeline.bind_all(user, &pods).await)));
+            let result = contain_future(COMPONENT, pipeline.bind_all(user, &pods).boxed()).await;
+            results.push((index, result.map_or_else(CallResult::Panicked, bound)));
         }
         results
     };
-    let (mut results, made) = join(bind, calls::make_all(pipeline, user, others)).await;
-    results.extend(places.into_iter().zip(made.into_iter().map(result_of)));
+    let (mut results, made) = join(bind, calls::make_all_contained(pipeline, user, others)).await;
+    let made = made.into_iter().map(|it| it.map_or_else(CallResult::Panicked, result_of));
+    results.extend(places.into_iter().zip(made));
     results
 }
 
@@ -382,7 +386,14 @@ async fn inquire(
     }
     let answers = join_all(asked).await;
     let scale = match &inquiry.target {
-        Some(named) => Some(scaling::scale_of(&pipeline, namespace, named).await),
+        Some(named) => {
+            let read = scaling::scale_of(&pipeline, namespace, named).boxed();
+            Some(
+                contain_future(COMPONENT, read)
+                    .await
+                    .unwrap_or_else(|panic| Err(panic.to_string())),
+            )
+        }
         None => None,
     };
     Input::Found(Box::new(Findings { inquiry, scale, answers }))

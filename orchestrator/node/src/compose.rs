@@ -364,7 +364,12 @@ impl Parts {
         let leading = Leading {
             store: Arc::clone(&self.state),
             pipeline: voter.pipeline.clone(),
-            settings: Settings { leader: self.name.clone(), ..Settings::default() },
+            settings: Settings {
+                leader: self.name.clone(),
+                eviction_seconds: self.config.cluster.node_eviction_seconds,
+                on_cloud: crate::maintenance::is_on_cloud(),
+                ..Settings::default()
+            },
             port: API_PORT,
             seats: Some(Seats {
                 electorate: voter.store.clone(),

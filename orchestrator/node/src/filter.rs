@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use crate::families::Families;
 use crate::follow::Follower;
 use crate::overlay::caught_up;
+use crate::quarantine;
 
 pub(crate) use network::Filtered;
 use sight::Sight;
@@ -100,7 +101,7 @@ async fn run(
             view: store.local(),
         };
         let looked = tokio::task::spawn_blocking(move || {
-            let standing = keeper.look(&look);
+            let standing = keeper.look_contained(&look);
             (keeper, standing)
         });
         let found;
@@ -140,6 +141,8 @@ impl Following {
     }
 }
 
+const COMPONENT: &str = "network-policy";
+
 /// All that one look goes by.
 struct Look {
     view: View,
@@ -163,6 +166,16 @@ struct Keeper {
 }
 
 impl Keeper {
+    /// After a panic the kernel keeps its rules, the caches are dropped, and no new pod starts until a pass succeeds.
+    fn look_contained(&mut self, look: &Look) -> Standing {
+        let all = ObjectKey::new(resources::NETWORK_POLICIES, "", "");
+        quarantine::attempt(COMPONENT, all, || self.look(look)).unwrap_or_else(|| {
+            let why = "NetworkPolicy enforcement panicked".to_owned();
+            *self = Self { refusal: Some(why.clone()), ..Self::default() };
+            look.links.keys().map(|link| (link.clone(), Err(why.clone()))).collect()
+        })
+    }
+
     /// Blocks.
     fn look(&mut self, look: &Look) -> Standing {
         let pods = self.sight.refresh(look);

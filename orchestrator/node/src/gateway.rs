@@ -8,6 +8,7 @@
 //! While Podium has nothing to serve, five kinds are watched and nothing else is there. Otherwise all of the store is, and the cluster is
 //! translated again when something changes that was read for it; an EndpointSlice changes its backends alone.
 
+mod isolation;
 pub(crate) mod leader;
 pub(crate) mod process;
 mod reading;
@@ -25,6 +26,7 @@ use podium_types::ObjectKey;
 use podium_types::gateway::{CHARTERING, WITH_SECRETS};
 
 use crate::follow::{Follower, News};
+use crate::quarantine;
 use crate::withdrawal::Progress;
 use leader::Leader;
 use process::Process;
@@ -129,13 +131,23 @@ impl Gateway {
         let (view, now) = (self.store.local(), self.clock.now().wall);
         let leader = self.leader.clone().filter(|_| standing.leads);
         let work = move || {
-            let reading = Reading::new(&view, None);
-            let Translation { table, backends, is_in_use, findings } =
-                translate(&reading, &mut checked);
-            if let Some(leader) = leader {
-                leader.carry_out(findings.plan(&reading, now));
+            let (served, table, plan) = isolation::isolate(&view, |hidden| {
+                let reading = Reading::new(&view, None).without(hidden);
+                // A panic drops the cache, which may be half updated.
+                let mut cache = std::mem::take(&mut checked);
+                let Translation { table, backends, is_in_use, findings } =
+                    translate(&reading, &mut cache);
+                let plan = leader.is_some().then(|| findings.plan(&reading, now));
+                (
+                    Served { is_in_use, backends, read: reading.into_read(), checked: cache },
+                    table,
+                    plan,
+                )
+            });
+            if let Some((leader, plan)) = leader.zip(plan) {
+                leader.carry_out(plan);
             }
-            (Served { is_in_use, backends, read: reading.into_read(), checked }, table)
+            (served, table)
         };
         match tokio::task::spawn_blocking(work).await {
             Ok(translated) => translated,
@@ -153,7 +165,12 @@ impl Gateway {
         let view = self.store.local();
         let reading = Reading::new(&view, Some(slices));
         let chosen = served.backends.iter().filter(|(_, port)| of(&port.service));
-        chosen.map(|(name, port)| (name.clone(), port.endpoints(&reading))).collect()
+        let endpoints = |port: &ServicePort| {
+            quarantine::attempt(isolation::COMPONENT, port.service.clone(), || {
+                port.endpoints(&reading)
+            })
+        };
+        chosen.map(|(name, port)| (name.clone(), endpoints(port).unwrap_or_default())).collect()
     }
 }
 

@@ -12,6 +12,7 @@ use podium_api::machines::MachineStreams;
 use podium_control::driver::{Backlog, Driver, Input};
 use podium_control::health::Health;
 use podium_lead::{Attempts, Surroundings};
+use podium_types::containment::contain_future;
 use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{Now, ObjectKey};
@@ -74,7 +75,12 @@ impl Surroundings for Here {
         let aggregator = Arc::clone(&self.aggregator);
         let (namespace, question) = (namespace.to_owned(), question.clone());
         // In a task of its own, likewise.
-        let ask = async move { aggregator.read_metric(&namespace, &question).await };
+        let ask = async move {
+            let read = aggregator.read_metric(&namespace, &question).boxed();
+            contain_future("horizontal-pod-autoscaler", read)
+                .await
+                .map_err(|panic| panic.to_string())?
+        };
         async move { tokio::spawn(ask).await.map_err(|error| error.to_string())? }.boxed()
     }
 

@@ -67,6 +67,7 @@ mod os;
 mod overlay;
 mod pod_certificates;
 mod prover;
+mod quarantine;
 mod recovery;
 mod references;
 mod register;
@@ -114,6 +115,7 @@ const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
 static KERNEL_LOG: Voice = Voice::new("node");
 
 fn main() -> ExitCode {
+    podium_types::containment::install(quarantine::log);
     if std::env::args().nth(1).as_deref() == Some(podium_cel::ROLE) {
         return podium_cel::serve();
     }

@@ -18,6 +18,7 @@ use podium_dns::{Observed, Source};
 use podium_gateway::control::Order;
 use podium_shipper::Shipper;
 use podium_telemetry::{Page, containers, machine, process};
+use podium_types::containment::contain;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -60,7 +61,7 @@ impl Pages {
             }
             page.into_text()
         };
-        Ok(spawn_blocking(write).await?)
+        spawn_blocking(|| contain("metrics", write)).await?.map_err(io::Error::other)
     }
 
     fn agent(&self, page: &mut Page) {
@@ -84,6 +85,7 @@ impl Pages {
         page.count(&[], (self.programmed)());
         crate::filter::drops::write(page);
         self.shipper.write(page);
+        podium_api::panics::write_metrics(page);
         process::write(page);
     }
 }

@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use self::catalogue::Catalogue;
 use crate::families;
 use crate::follow::{Follower, Id, take};
+use crate::quarantine;
 
 const DOMAIN: &str = "cluster.local";
 const PORT: u16 = 53;
@@ -102,7 +103,8 @@ fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &Names) {
 
 fn rename(touched: &BTreeSet<Id>, catalogue: &Catalogue, names: &Names) {
     for id in touched {
-        match catalogue.names(id) {
+        let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
+        match quarantine::attempt("dns", key, || catalogue.names(id)).flatten() {
             Some(service) => names.zone().replace(service),
             None => names.zone().remove(&id.0, &id.1),
         }

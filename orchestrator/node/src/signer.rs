@@ -24,6 +24,7 @@ use time::OffsetDateTime;
 
 use crate::authority::{Authority, CLIENT_LIFE, ClientWish};
 use crate::follow::{Follower, News};
+use crate::quarantine;
 
 /// Signers for kubelets.
 const NODE_SIGNERS: [&str; 2] =
@@ -88,12 +89,16 @@ impl Signer {
     async fn settle(&self, record: &Record) -> bool {
         let Some(key) = ObjectKey::parse(&record.key) else { return true };
         let mut request: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-        let signed = match judge(&request, OffsetDateTime::now_utc()) {
-            Verdict::Leave => return true,
-            Verdict::Fail(reason) => Err(reason),
+        let sign = || match judge(&request, OffsetDateTime::now_utc()) {
+            Verdict::Leave => None,
+            Verdict::Fail(reason) => Some(Err(reason)),
             Verdict::Sign(wish) => {
-                self.authority.sign_client(&wish).map_err(|error| format!("{error:#}"))
+                Some(self.authority.sign_client(&wish).map_err(|error| format!("{error:#}")))
             }
+        };
+        let Some(signed) = quarantine::attempt("certificate-signer", key.clone(), sign).flatten()
+        else {
+            return true;
         };
         let status = object::child_mut(object::map_of(&mut request), "status");
         match signed {

@@ -10,6 +10,7 @@
 //! - What an earlier run or boot has left is continued or taken down, never ignored.
 //! - A pod that the API has runs, also if a first list was too old to have it ([`NodePods::returned`]).
 
+mod quarantine;
 mod queue;
 
 use std::cmp::Reverse;
@@ -18,13 +19,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_types::containment::{Panic, contain};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::{Now, References};
 
 use crate::resize;
 use crate::resources::{Resources, Usage};
-use crate::{NodeRoom, PodCommand, PodEvent, PodLifecycle, PodRecord, Sandbox, Settings, admit};
+use crate::{
+    NodeRoom, PodCommand, PodEvent, PodLifecycle, PodRecord, Refusal, Sandbox, Settings, admit,
+};
 
+use quarantine::{COMPONENT, Quarantine};
 use queue::CommandQueue;
 pub use queue::Dispatch;
 
@@ -48,6 +53,8 @@ pub enum Answer {
     Event(PodEvent),
     /// A command that was dispatched like this is done.
     Done(Dispatch),
+    /// A command panicked. Replaces [`Answer::Done`].
+    Panicked(Box<PodCommand>, Panic),
 }
 
 /// The pods of one node.
@@ -70,10 +77,15 @@ pub struct NodePods {
 struct Entry {
     lifecycle: PodLifecycle,
     queue: CommandQueue,
+    /// The lifecycle's wake time, computed inside the panic boundary.
+    wake: Option<Duration>,
     /// What the pod's spec takes from other objects.
     references: References,
     /// The pod, if it was taken for gone and the API has it after all.
     returning: Option<Arc<Pod>>,
+    quarantine: Option<Box<Quarantine>>,
+    /// The lifecycle only takes the pod down, and never sees its spec again.
+    is_abandoned: bool,
 }
 
 impl NodePods {
@@ -103,18 +115,17 @@ impl NodePods {
             pods.into_iter().partition(|pod| left.contains_key(uid_of(pod)));
         for pod in found {
             if let Some(remains) = left.remove(uid_of(&pod)) {
-                self.begin(out, |settings, commands| {
-                    PodLifecycle::adopt(pod, settings, remains, now, commands)
-                });
+                self.begin(now, pod, Some(remains), out);
             }
         }
         for pod in others {
             self.desire(now, pod, out);
         }
         for (record, _) in left.into_values() {
-            self.begin(out, |settings, commands| {
-                PodLifecycle::orphan(&record, settings, now, commands)
-            });
+            let mut commands = Vec::new();
+            let lifecycle =
+                PodLifecycle::orphan(&record, self.settings.clone(), now, &mut commands);
+            self.insert(Entry::new(lifecycle), commands, out);
         }
         self.judge_wishes(now, out);
         self.complete = true;
@@ -130,10 +141,7 @@ impl NodePods {
             self.step(now, &uid, PodEvent::Desired(pod), out);
             return;
         }
-        let admission = admit(&pod, &self.room());
-        self.begin(out, |settings, commands| {
-            PodLifecycle::new(pod, settings, admission, now, commands)
-        });
+        self.begin(now, pod, None, out);
     }
 
     /// The pods that were taken down because a list did not have them, and that the API has after all: a member that has lost its
@@ -176,6 +184,9 @@ impl NodePods {
     pub fn hear(&mut self, now: Now, uid: &str, answer: Answer, out: &mut Vec<NodeCommand>) {
         match answer {
             Answer::Event(event) => self.step(now, uid, event, out),
+            Answer::Panicked(command, panic) => {
+                self.command_panicked(now, uid, (*command, panic), out);
+            }
             Answer::Done(dispatch) => {
                 let Some(entry) = self.pods.get_mut(uid) else { return };
                 let mut begin = Vec::new();
@@ -189,7 +200,7 @@ impl NodePods {
     /// Notes that time passed; see [`Self::next_wake`].
     pub fn tick(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         self.step_all(now, &PodEvent::Tick, out, |entry| {
-            entry.lifecycle.next_wake().is_some_and(|at| at <= now.monotonic)
+            entry.next_wake().is_some_and(|at| at <= now.monotonic)
         });
     }
 
@@ -202,7 +213,7 @@ impl NodePods {
     /// The monotonic time by which [`Self::tick`] is due.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
-        self.pods.values().filter_map(|entry| entry.lifecycle.next_wake()).min()
+        self.pods.values().filter_map(Entry::next_wake).min()
     }
 
     /// The pod of this uid.
@@ -237,7 +248,8 @@ impl NodePods {
     /// The pods that must be waited for before the node goes down.
     pub fn restless(&self) -> impl Iterator<Item = &Arc<Pod>> {
         let restless = |entry: &&Entry| !entry.lifecycle.is_at_rest() || !entry.queue.is_idle();
-        self.pods.values().filter(restless).map(|entry| entry.lifecycle.pod())
+        let active = self.pods.values().filter(|entry| entry.quarantine.is_none());
+        active.filter(restless).map(|entry| entry.lifecycle.pod())
     }
 
     /// What the node has for one more pod.
@@ -249,23 +261,47 @@ impl NodePods {
         NodeRoom { allocatable: self.allocatable.clone(), used }
     }
 
-    /// Begins with a pod that is not here.
+    /// Begins with a pod that is not here, or continues from its remains.
     fn begin(
         &mut self,
+        now: Now,
+        pod: Arc<Pod>,
+        remains: Option<Remains>,
         out: &mut Vec<NodeCommand>,
-        lifecycle: impl FnOnce(Settings, &mut Vec<PodCommand>) -> PodLifecycle,
     ) {
-        if self.stopping {
-            return;
+        match self.create(now, &pod, remains.as_ref()) {
+            Ok((entry, commands)) => self.insert(entry, commands, out),
+            Err(panic) => self.begin_suspended(now, (pod, remains), &panic, out),
         }
-        let mut commands = Vec::new();
-        let lifecycle = lifecycle(self.settings.clone(), &mut commands);
-        let references = references_of(lifecycle.pod());
-        let uid = uid_of(lifecycle.pod()).to_owned();
-        let mut entry =
-            Entry { lifecycle, queue: CommandQueue::default(), references, returning: None };
-        entry.enqueue(&uid, commands, out);
-        self.pods.insert(uid, entry);
+    }
+
+    /// A new entry and its first commands.
+    fn create(
+        &self,
+        now: Now,
+        pod: &Arc<Pod>,
+        remains: Option<&Remains>,
+    ) -> Result<(Entry, Vec<PodCommand>), Panic> {
+        contain(COMPONENT, || {
+            let (pod, settings, mut commands) =
+                (Arc::clone(pod), self.settings.clone(), Vec::new());
+            let lifecycle = match remains.cloned() {
+                Some(remains) => PodLifecycle::adopt(pod, settings, remains, now, &mut commands),
+                None => {
+                    let admission = admit(&pod, &self.room());
+                    PodLifecycle::new(pod, settings, admission, now, &mut commands)
+                }
+            };
+            (Entry::new(lifecycle), commands)
+        })
+    }
+
+    fn insert(&mut self, mut entry: Entry, commands: Vec<PodCommand>, out: &mut Vec<NodeCommand>) {
+        if !self.stopping {
+            let uid = uid_of(entry.lifecycle.pod()).to_owned();
+            entry.enqueue(&uid, commands, out);
+            self.pods.insert(uid, entry);
+        }
     }
 
     /// Passes an event on, and looks at wishes for another size if it may have changed them, or the room.
@@ -283,14 +319,22 @@ impl NodePods {
     fn judge_wishes(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         let mut any_granted = true;
         while std::mem::take(&mut any_granted) {
-            let wishes = self.pods.values().filter_map(|entry| entry.lifecycle.wish());
+            let active = self.pods.values().filter(|entry| entry.quarantine.is_none());
+            let wishes = active.filter_map(|entry| entry.lifecycle.wish());
             let mut wishes: Vec<_> = wishes.cloned().collect();
             wishes.sort_by_key(|pod| {
                 Reverse(pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0))
             });
             for wish in wishes {
                 let Some(known) = self.get(uid_of(&wish)) else { continue };
-                let word = resize::judge(known.pod(), &wish, &self.room());
+                let word =
+                    match contain(COMPONENT, || resize::judge(known.pod(), &wish, &self.room())) {
+                        Ok(word) => word,
+                        Err(panic) => Err(Refusal {
+                            reason: "Infeasible".to_owned(),
+                            message: panic.event_message(),
+                        }),
+                    };
                 any_granted |= word.is_ok();
                 self.pass_on(now, uid_of(&wish), PodEvent::SizeJudged(word), out);
             }
@@ -299,19 +343,19 @@ impl NodePods {
 
     fn pass_on(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let Some(entry) = self.pods.get_mut(uid) else { return };
-        if let PodEvent::Desired(pod) = &event
-            && pod.spec != entry.lifecycle.pod().spec
-        {
-            entry.references = references_of(pod);
-        }
         if let PodEvent::Desired(pod) = &event {
             entry.returning = entry.lifecycle.removed.then(|| Arc::clone(pod));
         } else if matches!(event, PodEvent::Removed) {
             entry.returning = None;
         }
-        let mut commands = Vec::new();
-        entry.lifecycle.step(now, event, &mut commands);
-        entry.enqueue(uid, commands, out);
+        let is_retry_due = entry.quarantine.as_ref().is_some_and(|it| it.is_ended_by(&event));
+        entry.take(now, event, out);
+        if is_retry_due {
+            self.retry(now, uid, out);
+        }
+        if let Some(entry) = self.pods.get_mut(uid) {
+            entry.abandon_if_ending(now, out);
+        }
         self.drop_if_gone(uid);
     }
 
@@ -352,6 +396,18 @@ impl NodePods {
 }
 
 impl Entry {
+    fn new(lifecycle: PodLifecycle) -> Self {
+        Self {
+            references: references_of(lifecycle.pod()),
+            wake: lifecycle.next_wake(),
+            lifecycle,
+            queue: CommandQueue::default(),
+            returning: None,
+            quarantine: None,
+            is_abandoned: false,
+        }
+    }
+
     fn enqueue(&mut self, uid: &str, commands: Vec<PodCommand>, out: &mut Vec<NodeCommand>) {
         let mut begin = Vec::new();
         for command in commands {

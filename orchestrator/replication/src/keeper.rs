@@ -141,6 +141,11 @@ impl Keeper {
         }
     }
 
+    /// Replaces [`Timings::patience`], which depends on the cluster's eviction delay.
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.timings.patience = patience;
+    }
+
     /// What the node's own part of the state has of the volume, however old; `None` if it has nothing any more.
     pub fn hear(&mut self, record: Option<Record>) {
         match (record, &self.store.record) {

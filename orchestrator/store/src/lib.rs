@@ -38,6 +38,7 @@ pub mod disk;
 mod electorate;
 mod ephemeral;
 mod error;
+mod fatal;
 mod fence;
 mod format;
 mod handle;

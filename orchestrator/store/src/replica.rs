@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use futures::channel::oneshot;
@@ -84,9 +84,8 @@ impl Replica {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic elsewhere leaves at worst an event that was not announced; the process aborts
-        // on panics anyhow.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        // Watchers take this lock on their own threads, where a panic may have been contained.
+        self.inner.lock().unwrap_or_else(|_| crate::fatal::abort("the replica's lock is poisoned"))
     }
 
     /// A copy of the whole state. O(1).

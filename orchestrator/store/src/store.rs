@@ -38,6 +38,7 @@ use crate::consensus::state_machine::StateMachine;
 use crate::consensus::{LeaderId, Term, TypeConfig, membership};
 use crate::disk::Disk;
 use crate::error::StoreError;
+use crate::fatal;
 use crate::fence::Fence;
 use crate::format::v1;
 use crate::handle::{Role, Standing, Status, StoreHandle};
@@ -232,11 +233,10 @@ impl<R: AsyncRuntime> Store<R> {
 
 impl<R: AsyncRuntime> StoreHandle for Store<R> {
     fn transact(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
-        async move {
+        fatal::future(async move {
             let command = self.core.command(transaction)?;
             self.core.propose(command, None).await?.into_outcome()
-        }
-        .boxed()
+        })
     }
 
     fn transact_in(
@@ -244,39 +244,37 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
         term: u64,
         transaction: Transaction,
     ) -> BoxFuture<'_, Result<Outcome, StoreError>> {
-        async move {
+        fatal::future(async move {
             let command = self.core.command(transaction)?;
             self.core.propose(command, Some(term)).await?.into_outcome()
-        }
-        .boxed()
+        })
     }
 
     fn submit(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
-        async move {
+        fatal::future(async move {
             let command = self.core.command(transaction)?;
             self.core.submit(&command).await?.into_outcome()
-        }
-        .boxed()
+        })
     }
 
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>> {
-        self.core.read().boxed()
+        fatal::future(self.core.read())
     }
 
     fn local(&self) -> View {
-        self.core.replica.view()
+        fatal::call(|| self.core.replica.view())
     }
 
     fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.core.replica.view_at(revision)
+        fatal::call(|| self.core.replica.view_at(revision))
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
-        self.core.replica.watch(prefix, after)
+        fatal::call(|| self.core.replica.watch(prefix, after))
     }
 
     fn status(&self) -> Status {
-        self.core.status()
+        fatal::call(|| self.core.status())
     }
 
     fn standing(&self) -> Standing {

@@ -15,6 +15,7 @@ pub mod backends;
 pub mod bugs;
 pub mod canonical;
 pub mod cidr;
+pub mod containment;
 pub mod custom;
 mod defaults;
 pub mod gateway;

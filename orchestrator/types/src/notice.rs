@@ -6,6 +6,7 @@
 
 use serde_json::json;
 
+use crate::containment::{EVENT_PREFIX, PANICKED, RESUMED};
 use crate::kind::resources;
 use crate::names::derived;
 use crate::step::Step;
@@ -89,7 +90,8 @@ impl Notice {
             &self.message,
             self.component,
         ]);
-        let name = derived::join(&about.key.name, '.', &hash, 16);
+        let prefix = if [PANICKED, RESUMED].contains(&&*self.reason) { EVENT_PREFIX } else { "" };
+        let name = derived::join(&format!("{prefix}{}", about.key.name), '.', &hash, 16);
         ObjectKey::new(resources::EVENTS, namespace, name)
     }
 

@@ -27,6 +27,7 @@ mod node;
 pub mod path;
 mod place;
 mod pod;
+mod quarantine;
 mod reason;
 mod refusal;
 mod service;
@@ -99,6 +100,7 @@ impl Look<'_> {
         survey.add(cluster::of_all(&inquiry, home));
         if self.sees_all && home == SYSTEM {
             survey.add(node::all(&inquiry));
+            survey.add(quarantine::all(&inquiry, ""));
             survey.add(Some(size::pod_network(&inquiry)).filter(Trouble::is_wrong));
             survey.add(Some(cluster::upgrade(&inquiry)).filter(Trouble::is_wrong));
             survey.add(Some(backup::plan(&inquiry)).filter(Trouble::is_wrong));
@@ -107,9 +109,11 @@ impl Look<'_> {
         if namespace.is_empty() {
             for it in inquiry.glances(&resources::NAMESPACES, None) {
                 survey.add(Place::new(&inquiry, it.name()).all());
+                survey.add(quarantine::all(&inquiry, it.name()));
             }
         } else {
             survey.add(Place::new(&inquiry, namespace).all());
+            survey.add(quarantine::all(&inquiry, namespace));
         }
         survey.settle();
         survey
@@ -123,7 +127,8 @@ impl Look<'_> {
         let (object, further) = name.split_once(':').map_or((name, false), |it| (it.0, true));
         let (kind, object) = object.split_once('.').ok_or(Unanswered::NotFound)?;
         let inquiry = Inquiry::new(self);
-        let mut found = self.find(&inquiry, namespace, kind, object)?.into_iter();
+        let found = self.find(&inquiry, namespace, kind, object)?;
+        let mut found = quarantine::one(&inquiry, namespace, kind, object).into_iter().chain(found);
         let found = if further { found.find(|it| it.name == name) } else { found.next() };
         if inquiry.is_spent(namespace) {
             let told = Place::new(&inquiry, namespace).incomplete();

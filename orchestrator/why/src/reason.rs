@@ -32,6 +32,8 @@ reasons! {
     VoterDown,
     /// A machine is silent.
     NodeDown,
+    /// Reconciliation of an object is suspended after a panic.
+    Quarantined,
     /// A machine says that it cannot run pods.
     NodeNotReady,
     /// The store takes no new objects.

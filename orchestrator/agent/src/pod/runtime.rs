@@ -336,6 +336,6 @@ impl PodRuntime {
         &self,
         work: impl FnOnce() -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
+        super::run_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
     }
 }

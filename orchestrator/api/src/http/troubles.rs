@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use http::Method;
+use podium_types::containment::contain;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -22,7 +23,7 @@ async fn aside<T: Send + 'static>(
     let place = LOOKS.acquire().await.map_err(Status::internal)?;
     let taken = spawn_blocking(move || {
         let _place = place;
-        look()
+        contain(crate::panics::COMPONENT, look).map_err(Status::internal)?
     });
     taken.await.map_err(Status::internal)?
 }

@@ -89,7 +89,7 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     let protocols = &["", "binary.k8s.io", "base64.binary.k8s.io"];
     let (reply, _, socket) = websocket::upgrade(Request::from_parts(request, ()), protocols)?;
     let events = BodyStream::new(watch.into_body());
-    tokio::spawn(async move {
+    crate::panics::spawn(async move {
         match socket.await {
             Ok(socket) => websocket::tell(socket, events.filter_map(message)).await,
             Err(error) => tracing::debug!(%error, "a connection was not upgraded"),

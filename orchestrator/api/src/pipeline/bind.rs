@@ -3,7 +3,7 @@
 use podium_store::{Guard, Outcome, View};
 use podium_types::kind::resources;
 use podium_types::step::Binding;
-use podium_types::{ObjectKey, canonical, object};
+use podium_types::{ObjectKey, canonical, containment, object};
 use serde_json::{Value, json};
 
 use super::served::parse;
@@ -89,6 +89,7 @@ impl Pipeline {
                 break;
             }
             seams::take_turns(answers.len()).await;
+            let _blame = containment::blame(&binding.pod);
             let bound = self.put_on_node(binding, &Value::Null, view, &mut write);
             answers.push(bound.map(|()| 0));
         }

@@ -8,6 +8,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_types::containment::{Panic, contain};
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry, Named, Scale};
 use podium_types::kinds::metrics::summary::Summary;
@@ -21,6 +22,8 @@ use crate::world::World;
 
 /// Nodes average over up to as long, so a load is answered within twice this.
 const PAUSE: Duration = Duration::from_secs(10);
+
+const COMPONENT: &str = "horizontal-pod-autoscaler";
 
 /// Each costs the leader a look at all pods of the workload, or at all rounds of a period.
 const MOST_RULES: usize = 32;
@@ -46,6 +49,8 @@ pub(crate) struct Meter {
     scales: BTreeMap<ObjectKey, (Named, Scale)>,
     /// The uids of workloads that have more than one autoscaler.
     contested: BTreeSet<Arc<str>>,
+    /// Autoscalers whose last evaluation panicked. Each round retries them.
+    pub(crate) panics: BTreeMap<ObjectKey, Panic>,
 }
 
 impl Meter {
@@ -65,14 +70,18 @@ impl Meter {
         (self.is_asking, self.due) = (true, now.monotonic + PAUSE);
         let (mut nodes, mut inquiries) = (BTreeSet::new(), Vec::new());
         for (key, autoscaler) in world.all::<HorizontalPodAutoscaler>() {
-            let mut metrics = autoscaler.spec.metrics.iter().flatten();
-            if metrics.any(|it| it.resource.is_some() || it.container_resource.is_some())
-                && let Some(workload) = self.workload(world, key, autoscaler)
-            {
-                let ready = workload.pods(world).filter(|pod| pod.ready());
-                nodes.extend(ready.map(|pod| Arc::clone(&pod.node)));
-            }
-            if let Some(inquiry) = self.inquiry(world, key, autoscaler)
+            // `advise` repeats both look-ups, and reports their panic.
+            let inquiry = contain(COMPONENT, || {
+                let mut metrics = autoscaler.spec.metrics.iter().flatten();
+                if metrics.any(|it| it.resource.is_some() || it.container_resource.is_some())
+                    && let Some(workload) = self.workload(world, key, autoscaler)
+                {
+                    let ready = workload.pods(world).filter(|pod| pod.ready());
+                    nodes.extend(ready.map(|pod| Arc::clone(&pod.node)));
+                }
+                self.inquiry(world, key, autoscaler)
+            });
+            if let Ok(Some(inquiry)) = inquiry
                 && self.inquiring.insert((**key).clone())
             {
                 inquiries.push(inquiry);
@@ -90,10 +99,12 @@ impl Meter {
     ) -> BTreeMap<Arc<str>, Advice> {
         (self.is_asking, self.summaries) = (false, summaries);
         self.histories.retain(|uid, _| world.by_uid(uid).is_some());
+        self.panics.retain(|key, _| world.object(key).is_some());
         self.scales.retain(|key, _| world.object(key).is_some());
         let all = || world.all::<HorizontalPodAutoscaler>();
-        let (mut claimed, workloads) =
-            (BTreeSet::new(), all().filter_map(|(key, it)| self.workload(world, key, it)));
+        let mut claimed = BTreeSet::new();
+        let workloads = all()
+            .filter_map(|(key, it)| contain(COMPONENT, || self.workload(world, key, it)).ok()?);
         let uids = workloads.map(|workload| Arc::clone(&workload.object.metadata.uid));
         self.contested = uids.filter(|uid| !claimed.insert(Arc::clone(uid))).collect();
         let early = mem::take(&mut self.early);
@@ -127,8 +138,26 @@ impl Meter {
         }
     }
 
-    /// Nothing if what was found is not what the autoscaler would ask now: the next round does.
+    /// [`Meter::evaluate`] inside a panic boundary.
     fn advise(
+        &mut self,
+        world: &World,
+        key: &ObjectKey,
+        findings: Option<&Findings>,
+        now: Now,
+    ) -> Option<(Arc<str>, Advice)> {
+        match contain(COMPONENT, || self.evaluate(world, key, findings, now)) {
+            Ok(advice) => advice.inspect(|_| drop(self.panics.remove(key))),
+            Err(panic) => {
+                self.panics.insert(key.clone(), panic);
+                self.histories.remove(world.object(key)?.uid());
+                None
+            }
+        }
+    }
+
+    /// Nothing if what was found is not what the autoscaler would ask now: the next round does.
+    fn evaluate(
         &mut self,
         world: &World,
         key: &ObjectKey,

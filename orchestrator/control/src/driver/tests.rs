@@ -12,6 +12,7 @@ use crate::plan::Plan;
 use crate::world::{Change, ObjectEvent, World};
 
 mod overload;
+mod panics;
 
 /// Wants each node's annotation `count` one higher, as long as it is below 3. All nodes are one family.
 struct Counter;

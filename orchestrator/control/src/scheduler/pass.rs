@@ -6,6 +6,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use podium_types::containment::blame;
 use podium_types::step::Binding;
 use podium_types::{Notice, Now, ObjectKey, Severity, Step};
 
@@ -68,6 +69,8 @@ pub(super) fn plan(world: &World, now: Now) -> Plan {
             break;
         }
         let queue = &mut queues[index];
+        let (_, _, (_, next_pod)) = turn;
+        let _blame = blame(next_pod);
         // Another line of its tenant may have been served meanwhile.
         let is_later = queue.turn(&pass.candidates.shares) > Some(turn);
         if (is_later || pass.take(index, queue))
@@ -105,6 +108,7 @@ impl<'a> Queue<'a> {
         world: &World,
         (likeness, spec, line): (&'a Arc<Likeness>, &'a Arc<Spec>, &'a Line),
     ) -> Option<Self> {
+        let _blame = line.pods().next().map(|(_, pod)| blame(&pod.key));
         let lane = Profile::of(world, spec)?.lane(spec);
         Some(Self { likeness, spec, line, lane, left: line.len(), pods: line.pods().peekable() })
     }

@@ -10,6 +10,7 @@ use podium_shipper::{Folders, Shipper, Tallies};
 use super::{Parts, STATE};
 use crate::export::{self, Known};
 use crate::metrics::Pages;
+use crate::quarantine;
 use crate::withdrawal::Progress;
 
 impl Parts {
@@ -30,6 +31,8 @@ impl Parts {
             tallies: Tallies::default(),
         });
         tokio::spawn(export::run(Arc::clone(&shipper), Known(Arc::clone(&self.state))));
+        let (state, client) = (Arc::clone(&self.state), Arc::clone(&self.client));
+        tokio::spawn(quarantine::report(self.name.clone(), state, client, Arc::clone(&self.clock)));
         let census = Box::new(move || agent.census());
         let programmed = Box::new(move || progress.own());
         Arc::new(Pages {

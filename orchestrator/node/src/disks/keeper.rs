@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::{NfsDriver, room, told};
 use crate::follow::{Follower, Id, with_gone};
+use crate::quarantine;
 
 /// While there are Allotments: what has failed is tried again, and the files are looked for.
 const LOOK: Duration = Duration::from_secs(5);
@@ -136,7 +137,10 @@ impl Keeper {
             return Ok(());
         }
         let (keeper, uid) = (Arc::clone(self), allotment.metadata.uid.clone());
-        let Some(status) = spawn_blocking(move || keeper.carry_out(&allotment)).await? else {
+        let object = key.clone();
+        let work =
+            move || quarantine::attempt("local-volumes", object, || keeper.carry_out(&allotment));
+        let Some(status) = spawn_blocking(work).await?.flatten() else {
             return Ok(());
         };
         // First, so that a claim which is given back does not come here again for room that is gone.

@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::{Attached, Links, Look};
 use crate::directory;
 use crate::follow::News;
+use crate::quarantine;
 
 /// See the module.
 #[derive(Default)]
@@ -48,7 +49,7 @@ impl Sight {
         let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
         let of_cluster = |resource| ObjectKey::prefix(&resource, Some(""));
         self.policies.refresh(view, &ObjectKey::prefix(&resources::NETWORK_POLICIES, None), |it| {
-            Some(Policy::of(&json(it)?))
+            Some(policy(json(it)?))
         });
         self.namespaces
             .refresh(view, &of_cluster(resources::NAMESPACES), |it| Some(labels_of(&json(it)?)));
@@ -110,6 +111,16 @@ impl Sight {
             }
         }
     }
+}
+
+/// Reads a NetworkPolicy. If its rules cause a panic, it still isolates its pods and allows nothing.
+fn policy(mut object: Value) -> Policy {
+    let key = object::key_of(resources::NETWORK_POLICIES, &object);
+    quarantine::attempt(super::COMPONENT, key, || Policy::of(&object)).unwrap_or_else(|| {
+        let spec = object::child_mut(object::map_of(&mut object), "spec");
+        spec.retain(|field, _| field != "ingress" && field != "egress");
+        Policy::of(&object)
+    })
 }
 
 /// The keys of a node's pods, by the names that their links have. Most pods of a large cluster need not be parsed for it.

@@ -31,12 +31,18 @@ pub(super) struct Reading<'a> {
     view: &'a View,
     slices: Option<&'a Slices>,
     read: RefCell<Read>,
+    /// Keys that lists omit.
+    hidden: BTreeSet<Arc<str>>,
 }
 
 impl<'a> Reading<'a> {
     /// A table is made without slices.
     pub(super) fn new(view: &'a View, slices: Option<&'a Slices>) -> Self {
-        Self { view, slices, read: RefCell::default() }
+        Self { view, slices, read: RefCell::default(), hidden: BTreeSet::new() }
+    }
+
+    pub(super) fn without(self, hidden: BTreeSet<Arc<str>>) -> Self {
+        Self { hidden, ..self }
     }
 
     pub(super) fn into_read(self) -> Read {
@@ -53,7 +59,8 @@ fn parse(record: &Arc<Record>) -> Option<Value> {
 impl Cluster for Reading<'_> {
     fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value> {
         let prefix = ObjectKey::prefix(resource, namespace);
-        let all = self.view.range(&prefix).filter_map(parse).collect();
+        let records = self.view.range(&prefix).filter(|it| !self.hidden.contains(&it.key));
+        let all = records.filter_map(parse).collect();
         self.read.borrow_mut().prefixes.insert(prefix);
         all
     }

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use podium_dataplane::ServiceChanges;
+use podium_types::ObjectKey;
 use podium_types::backends::{SERVICE_LABEL, ZONE_LABEL};
 use podium_types::k8s::api::core::v1::{NodeAddress, Service};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use podium_types::kind::resources;
 use podium_types::kinds::core::service::SOURCE_RANGES;
 use podium_types::kinds::podium::announcement::Announcement;
 use serde::Deserialize;
@@ -17,6 +19,7 @@ use super::health::Checks;
 use super::host_ports::HostPorts;
 use super::rows::{Rows, ThisNode};
 use crate::follow::{Id, News, with_gone};
+use crate::quarantine;
 
 /// See the module.
 #[derive(Default)]
@@ -188,9 +191,13 @@ impl Catalogue {
                 nodes: &self.nodes,
             })
         });
-        let claims = rows.as_ref().map(Rows::claims).unwrap_or_default();
-        self.checks.insert(id.clone(), rows.as_ref().and_then(Rows::check));
-        if rows.is_some_and(|rows| rows.is_external()) {
+        let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
+        let derive = || rows.map(|rows| (rows.claims(), rows.check(), rows.is_external()));
+        // After a panic the Service has no entries: old ones could lead to addresses that other pods have by now.
+        let (claims, check, is_external) =
+            quarantine::attempt("kube-proxy", key, derive).flatten().unwrap_or_default();
+        self.checks.insert(id.clone(), check);
+        if is_external {
             self.external.insert(id.clone());
         } else {
             self.external.remove(&id);

@@ -95,6 +95,11 @@ impl CommandQueue {
         }
     }
 
+    /// Drops the commands that have not begun.
+    pub(super) fn cancel_waiting(&mut self) {
+        self.behind_barrier.iter_mut().chain(&mut self.serial).for_each(VecDeque::clear);
+    }
+
     /// Nothing waits, and nothing is under way that anything would wait for.
     pub(super) fn is_idle(&self) -> bool {
         self.behind_barrier.is_none() && self.serial.is_none()

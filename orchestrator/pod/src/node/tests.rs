@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_types::Now;
+use podium_types::containment::{self, Panic, RETRY_INTERVAL};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
@@ -276,4 +277,61 @@ fn pod_grows_when_its_node_has_room_and_is_told_until_then_why_not() {
     node.answer("b", prepares, Some(PodEvent::VolumesReady));
     node.take_down("b");
     assert_eq!((pending(&node), node.pods.room().used.requests.cpu_milli()), (None, 800));
+}
+
+fn injected_panic() -> Panic {
+    Panic { location: "test".to_owned(), culprit: None }
+}
+
+#[test]
+fn lifecycle_is_rolled_back_after_a_panic_and_its_event_is_replayed() {
+    containment::enable();
+    let mut node = Node::new();
+    node.desire(&pod("u", "p", asks(100)));
+    node.answer("u", prepares, None);
+    node.decide(|node, now, out| {
+        node.pods.get_mut("u").expect("the pod").take_with(
+            |lifecycle, now, event, out| {
+                lifecycle.step(now, event, out);
+                panic!("injected")
+            },
+            now,
+            PodEvent::VolumesReady,
+            out,
+        );
+    });
+    assert!(node.builds("u").is_empty());
+    node.now += RETRY_INTERVAL;
+    assert_eq!(node.pods.next_wake(), Some(node.now));
+    node.decide(NodePods::tick);
+    assert!(matches!(node.builds("u")[..], [PodCommand::StartSandbox]));
+}
+
+#[test]
+fn pod_whose_admission_panicked_is_retried_when_it_changes() {
+    let (mut node, first) = (Node::new(), pod("u", "p", asks(100)));
+    node.decide(|node, now, out| {
+        node.begin_suspended(now, (first.clone(), None), &injected_panic(), out)
+    });
+    node.desire(&first);
+    assert!(node.builds("u").is_empty());
+    node.desire(&pod("u", "p", asks(200)));
+    assert!(matches!(node.builds("u")[..], [PodCommand::PrepareVolumes]));
+}
+
+#[test]
+fn evicted_pod_that_panics_fails_only_after_its_teardown() {
+    let mut node = Node::new();
+    node.desire(&pod("u", "p", asks(100)));
+    let eviction = crate::Refusal { reason: "Evicted".to_owned(), message: String::new() };
+    node.decide(|node, now, out| {
+        node.hear(now, "u", Answer::Event(PodEvent::Evicted(eviction)), out)
+    });
+    node.commands.clear();
+    let panicked = Answer::Panicked(Box::new(PodCommand::PrepareVolumes), injected_panic());
+    node.decide(|node, now, out| node.hear(now, "u", panicked, out));
+    assert_eq!(node.refusal("u"), None);
+    node.take_down("u");
+    node.answer("u", persists, None);
+    assert_eq!(node.refusal("u"), Some("Evicted"));
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_api::panics::COMPONENT;
 use podium_api::pipeline::{Input, ReadOptions};
 use podium_api::share::{self, Detail, FeedError, Feeds};
 use podium_api::{Pipeline, Status, User};
@@ -11,6 +12,7 @@ use podium_forming::MemberList;
 use podium_peer::frame::{self, FrameError};
 use podium_store::StoreError;
 use podium_types::ObjectKey;
+use podium_types::containment::contain_future;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -116,7 +118,9 @@ pub(crate) async fn serve_in(
         let answer = match ask {
             Ask::Follow => return Box::pin(tell(stream, desk, &visitor.node, detail)).await,
             Ask::Members => Answer::Members(desk.members.borrow().clone()),
-            ask => Box::pin(answer_in_turn(ask, desk, visitor)).await,
+            ask => contain_future(COMPONENT, Box::pin(answer_in_turn(ask, desk, visitor)))
+                .await
+                .unwrap_or_else(|panic| refused(Status::panicked(&panic))),
         };
         frame::say(&mut stream, &answer, PATIENCE).await?;
     }

@@ -6,6 +6,7 @@ mod budget;
 mod claims;
 mod cluster;
 mod pods;
+mod quarantine;
 mod size;
 mod workloads;
 mod world;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use podium_types::containment::contain;
 use tokio::time::{Instant, sleep_until};
 
 use crate::http::reply::Body;
@@ -152,7 +153,9 @@ impl hyper::body::Body for Answer {
         // Who asks for more has taken what there was.
         this.under_way.waits_since(None);
         while this.rest.is_empty() {
-            match ready!(Pin::new(&mut this.body).poll_frame(context)) {
+            // The status is already sent, so a panic can only break off the response.
+            let poll = || Pin::new(&mut this.body).poll_frame(context);
+            match ready!(contain(crate::panics::COMPONENT, poll).map_err(io::Error::other)?) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => this.rest = data,
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),

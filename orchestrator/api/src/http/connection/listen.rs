@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::{Either, ready};
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulConnection;
 use podium_store::StoreHandle;
+use podium_types::containment::{contain, contain_future};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -31,12 +32,13 @@ use crate::auth::User;
 use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier};
 use crate::http::browser::Asker;
 use crate::http::watching::closed;
-use crate::http::{Server, audited, metered, receive, reply};
+use crate::http::{Reply, Server, audited, metered, receive, reply};
+use crate::panics::COMPONENT;
 use crate::status::Status;
 
-use super::activity::{Activity, Answer, Over, UnderWay};
+use super::activity::{Activity, Answer, Over};
 use super::aside::{self, Aside, Beginner};
-use super::clients::{Arrival, Clients, Displaced};
+use super::clients::{Arrival, Clients, Displaced, Memory};
 use super::dismissal::{self, Dismissal};
 use super::guest::{Guest, Kept, Sender};
 use super::limits::{
@@ -254,19 +256,24 @@ async fn connection(
     let service = service_fn(|mut request: Request<Incoming>| {
         let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
         let under_way = activity.begin();
-        let sender = guest.sender(&server, request.headers());
-        if guest.is_greedy(&server, &sender) {
-            // Nothing is kept of it, and its task is small.
-            drop(request);
-            let busy =
-                reply::status(&Status::busy()).map(|body| Answer::new(body, under_way, None));
-            return Either::Left(ready(Ok::<_, Infallible>(busy)));
-        }
+        let sender = match contain(COMPONENT, || guest.sender(&server, request.headers())) {
+            Ok(sender) if !guest.is_greedy(&server, &sender) => sender,
+            rejected => {
+                // Nothing is kept of it, and its task is small.
+                drop(request);
+                let status = rejected.map_or_else(Status::internal, |_| Status::busy());
+                let reply = reply::status(&status).map(|body| Answer::new(body, under_way, None));
+                return Either::Left(ready(Ok::<_, Infallible>(reply)));
+            }
+        };
         // For those to whom it is passed on.
         request.extensions_mut().insert(address);
         request.extensions_mut().insert(Arc::clone(&warrant));
-        let answering =
-            async move { Ok(answer(&server, &guest, sender, under_way, request).await) };
+        let answering = async move {
+            let answering = std::pin::pin!(answer(&server, &guest, sender, request));
+            let (reply, memory) = or_internal_error(answering).await;
+            Ok(reply.map(|body| Answer::new(body, under_way, memory)))
+        };
         Either::Right(Box::pin(answering))
     });
     let socket = TokioIo::new(Socket::new(stream, held, dismissal.clone()));
@@ -328,9 +335,8 @@ async fn answer(
     server: &Server,
     guest: &Guest,
     sender: Sender,
-    under_way: UnderWay,
     request: Request<Incoming>,
-) -> Response<Answer> {
+) -> (Reply, Option<Memory>) {
     let asks = match sender {
         Sender::Certain(asks) => asks,
         Sender::Doubtful(shown) => guest.ask_again(server, &shown).await,
@@ -359,6 +365,8 @@ async fn answer(
         }
     };
     let work = std::pin::pin!(work);
+    // A boundary of its own, so that the 500 reaches the audit log and the metrics.
+    let work = std::pin::pin!(or_internal_error(work));
     let (reply, memory) = match witness {
         None => work.await,
         Some(witness) => {
@@ -366,5 +374,13 @@ async fn answer(
             (audited::end(witness, reply, guest), memory)
         }
     };
-    metered.end(reply).map(|body| Answer::new(body, under_way, memory))
+    (metered.end(reply), memory)
+}
+
+/// Turns a panic into a 500 response.
+async fn or_internal_error(
+    work: impl Future<Output = (Reply, Option<Memory>)> + Unpin,
+) -> (Reply, Option<Memory>) {
+    let result = contain_future(COMPONENT, work).await;
+    result.unwrap_or_else(|panic| (reply::status(&Status::panicked(&panic)), None))
 }

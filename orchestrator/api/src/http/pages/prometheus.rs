@@ -9,6 +9,7 @@ use http::header::CONTENT_TYPE;
 use podium_store::{Role, View};
 use podium_telemetry::{Page, process};
 use podium_types::ObjectKey;
+use podium_types::containment::contain;
 use tokio::task::spawn_blocking;
 
 use super::health::GIT_VERSION;
@@ -35,7 +36,7 @@ impl Server {
         self.turns.write(&mut page);
         let (pipeline, more) = (self.pipeline.clone(), self.more_metrics.get().map(Arc::clone));
         // Every key of the store is looked at.
-        let rest = spawn_blocking(move || {
+        let write = move || {
             let state = pipeline.store().local();
             page.gauge("kubernetes_build_info", "What clients take this server for.");
             page.count(&[("git_version", GIT_VERSION), ("major", "1"), ("minor", "37")], 1);
@@ -45,10 +46,12 @@ impl Server {
             if let Some(more) = more {
                 more.write(&mut page, &state);
             }
+            crate::panics::write_metrics(&mut page);
             process::write(&mut page);
             page.into_text()
-        });
-        let rest = rest.await.map_err(Status::internal)?;
+        };
+        let rest = spawn_blocking(|| contain(crate::panics::COMPONENT, write));
+        let rest = rest.await.map_err(Status::internal)?.map_err(Status::internal)?;
         Ok(self.meter.counts.pieces().chain([rest]).filter(|piece| !piece.is_empty()))
     }
 }

@@ -49,7 +49,7 @@ impl Server {
         if spdy::is_asked(request.headers()) {
             let (reply, protocol, connection) = spdy::upgrade(request, &streams::PROTOCOLS)?;
             let session = self.session(pod, wanted.clone(), attach).await;
-            tokio::spawn(async move {
+            crate::panics::spawn(async move {
                 match connection.await {
                     Ok(connection) => streams::carry(connection, session, &wanted, protocol).await,
                     Err(error) => lost(error),
@@ -60,7 +60,7 @@ impl Server {
         let (reply, protocol, socket) = websocket::upgrade(request, &channels::PROTOCOLS)?;
         let first = channels::first(&wanted);
         let session = self.session(pod, wanted, attach).await;
-        tokio::spawn(async move {
+        crate::panics::spawn(async move {
             match socket.await {
                 Ok(socket) => channels::carry(socket, session, first, protocol).await,
                 Err(error) => lost(error),

@@ -42,7 +42,7 @@ impl Server {
         let end = Box::pin(async move { closed(&mut closing).await });
         if websocket::is_asked(request.headers()) {
             let (reply, protocol, socket) = websocket::upgrade(request, &[BINARY, BASE64, ""])?;
-            tokio::spawn(async move {
+            crate::panics::spawn(async move {
                 let piece = |piece: std::io::Result<Bytes>| {
                     let piece = piece.ok()?;
                     Some(match protocol {

@@ -66,7 +66,7 @@ impl Server {
         let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
         if spdy::is_asked(request.headers()) {
             let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
-            tokio::spawn(async move {
+            crate::panics::spawn(async move {
                 match connection.await {
                     Ok(connection) => pairs::serve(connection, target).await,
                     Err(error) => lost(error),
@@ -78,7 +78,7 @@ impl Server {
         let (reply, protocol, socket) = websocket::upgrade(request, &protocols)?;
         let is_spdy = protocol == SPDY_IN_WEBSOCKET;
         let ports = if is_spdy { Vec::new() } else { ports(context.query.all("ports"))? };
-        tokio::spawn(async move {
+        crate::panics::spawn(async move {
             match socket.await {
                 Ok(socket) if is_spdy => pairs::serve(websocket::joined(socket), target).await,
                 Ok(socket) => {

@@ -210,7 +210,8 @@ impl<'a> Case<'a> {
             // A dead node is tainted before it ceases to be Ready. One that comes and goes has been away since its copy is stale.
             let away =
                 if filter::ready(node) { tainted(node, taint::UNREACHABLE) } else { changed };
-            return lasts(patience.rebuild_after, stale.into_iter().chain(away).min());
+            let limit = patience.rebuild_after.max(crate::health::eviction_delay(self.world));
+            return lasts(limit, stale.into_iter().chain(away).min());
         }
         let is_well = match CopyStanding::of(self.volume, copy) {
             CopyStanding::InSync | CopyStanding::Syncing => true,

@@ -124,6 +124,8 @@ impl Task {
             }
         };
         let absence = &self.shared.absence;
+        let patience = self.shared.timings.patience.saturating_add(absence.eviction_grace());
+        self.keeper.set_patience(patience);
         let is_away = |node: &str| absence.is_away(node);
         let around = Surroundings { is_cut_off: &|| absence.is_cut_off(), is_away: &is_away };
         let now = Now { monotonic: self.began.elapsed(), wall: Timestamp::now() };

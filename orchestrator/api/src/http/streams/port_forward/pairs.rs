@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use podium_types::containment::contain_future;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -32,7 +33,8 @@ async fn join_pairs(mut opened: mpsc::Receiver<Stream>, target: Arc<Target>) {
         let is_data =
             |stream: &Stream| stream.headers.get("streamtype").is_some_and(|it| it == "data");
         let (data, errors) = if is_data(&other) { (other, stream) } else { (stream, other) };
-        connections.spawn(forward(Arc::clone(&target), data, errors));
+        let forward = Box::pin(forward(Arc::clone(&target), data, errors));
+        connections.spawn(contain_future(crate::panics::COMPONENT, forward));
     }
 }
 

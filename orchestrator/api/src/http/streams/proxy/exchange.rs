@@ -121,7 +121,7 @@ pub(in crate::http) async fn relay(
 fn switch(client: Option<OnUpgrade>, mut response: Response<Incoming>) -> Result<Reply, Status> {
     let client =
         client.ok_or_else(|| unreachable("it speaks another protocol than it was asked in"))?;
-    tokio::spawn(join(client, hyper::upgrade::on(&mut response)));
+    crate::panics::spawn(join(client, hyper::upgrade::on(&mut response)));
     Ok(response
         .map(|_| http_body_util::Empty::new().map_err(|never| match never {}).boxed_unsync()))
 }
@@ -137,7 +137,7 @@ where
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // It ends with the answer's body, or when nobody waits for that any more.
-    tokio::spawn(connection.with_upgrades());
+    crate::panics::spawn(connection.with_upgrades());
     sender.send_request(request).await
 }
 

@@ -1,0 +1,37 @@
+//! Panic containment in the API server: the 500 response, the tasks of upgraded connections, and the process's metrics.
+
+use podium_telemetry::Page;
+use podium_types::containment::{self, Panic, contain_future};
+
+use crate::status::Status;
+
+/// The component of panics in requests.
+pub const COMPONENT: &str = "apiserver";
+
+impl Status {
+    /// The response to a request whose handler panicked, possibly after its write was proposed.
+    #[must_use]
+    pub fn panicked(panic: &Panic) -> Self {
+        Self { outcome_unknown: true, ..Self::internal(panic) }
+    }
+}
+
+/// Spawns a task that serves one request. A panic ends only this task.
+pub(crate) fn spawn(task: impl Future<Output: Send + 'static> + Send + 'static) {
+    tokio::spawn(contain_future(COMPONENT, Box::pin(task)));
+}
+
+/// Writes the metrics of all boundaries in this process.
+pub fn write_metrics(page: &mut Page) {
+    let mut counts = containment::counts();
+    counts.entry(COMPONENT).or_default();
+    page.counter("podium_panics_total", "Panics that were limited to one request or object.");
+    for (component, count) in counts {
+        page.count(&[("component", component)], count);
+    }
+    page.gauge(
+        "podium_quarantined_objects",
+        "Objects whose reconciliation is suspended after a panic.",
+    );
+    page.count(&[], containment::quarantined() as u64);
+}

@@ -1,0 +1,261 @@
+//! Quarantine of objects whose reconciliation panicked: suspension, Events and retries.
+//!
+//! ```text
+//!   panic ──► Waiting ── the object changes, or the back-off ends ──► Due ──► Trying ──► released
+//!                ▲                                                              │
+//!                └──────────────────────────── panic ───────────────────────────┘
+//! ```
+//!
+//! Only the stage that panicked is suspended; other controllers, such as the garbage collector, still process the object. Nothing is
+//! stored: a new leader meets the same panic and quarantines the object again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_types::containment::{
+    Counted, PANICKED, Panic, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
+};
+use podium_types::kind::resources;
+use podium_types::{Notice, Now, ObjectKey, Severity};
+
+use super::{Action, Driver, TaskKey, record};
+use crate::plan::Plan;
+use crate::pod::Pod;
+use crate::world::Change;
+use crate::{leader_lease, scheduler};
+
+/// The first back-off; it doubles up to [`RETRY_INTERVAL`]. Short, because a panic may depend on a passing state.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+
+/// The work that panicked.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// Decoding or indexing. The cache retries at the object's next event.
+    Cache,
+    /// An autoscaler's evaluation. The meter retries in each round.
+    Metrics,
+    /// `keys_for` of the controller with this index.
+    Keys(usize),
+    /// A plan or one of its calls. The task is suspended.
+    Plan(TaskKey),
+    /// One pod of a scheduling cycle. The task continues without that pod.
+    Batch(TaskKey),
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    Waiting {
+        until: Duration,
+    },
+    #[default]
+    Due,
+    Trying,
+}
+
+#[derive(Default)]
+struct Entry {
+    state: State,
+    delay: Duration,
+    _counted: Counted,
+}
+
+/// The quarantined objects of one term. Normally empty, so it has no indexes.
+#[derive(Default)]
+pub(super) struct Quarantine {
+    entries: BTreeMap<(ObjectKey, Stage), Entry>,
+    notices: Vec<Notice>,
+    /// The monotonic time of the current step.
+    pub(super) now: Duration,
+}
+
+impl Stage {
+    fn task(&self) -> Option<&TaskKey> {
+        match self {
+            Self::Plan(task) | Self::Batch(task) => Some(task),
+            Self::Cache | Self::Metrics | Self::Keys(_) => None,
+        }
+    }
+}
+
+impl Entry {
+    fn retry_at(&self) -> Option<Duration> {
+        if let State::Waiting { until } = self.state { Some(until) } else { None }
+    }
+}
+
+impl Quarantine {
+    pub(super) fn next_retry(&self) -> Option<Duration> {
+        self.entries.values().filter_map(Entry::retry_at).min()
+    }
+
+    /// Ends the back-off of an object that has changed or is gone.
+    pub(super) fn changed(&mut self, key: &ObjectKey) {
+        for ((object, stage), entry) in &mut self.entries {
+            if object == key || stage.task().is_some_and(|task| task.key == *key) {
+                entry.state = State::Waiting { until: Duration::ZERO };
+            }
+        }
+    }
+
+    /// Whether a task may be planned now. If so, this is the retry of its entries that are due.
+    fn admit(&mut self, task: &TaskKey) -> bool {
+        let (mut is_suspended, mut is_due) = (false, false);
+        for ((_, stage), entry) in &mut self.entries {
+            if stage.task() == Some(task) && entry.state == State::Due {
+                (entry.state, is_due) = (State::Trying, true);
+            }
+            is_suspended |=
+                matches!(stage, Stage::Plan(it) if it == task) && entry.retry_at().is_some();
+        }
+        is_due || !is_suspended
+    }
+
+    fn select(&self, wanted: impl Fn(&Stage, &Entry) -> bool) -> Vec<(ObjectKey, Stage)> {
+        let found = self.entries.iter().filter(|((_, stage), entry)| wanted(stage, entry));
+        found.map(|(id, _)| id.clone()).collect()
+    }
+}
+
+impl Driver {
+    /// Queues the keys that a change affects, for all controllers.
+    pub(super) fn enqueue(&mut self, change: &Change) {
+        for controller in 0..self.controllers.len() {
+            if let Err(panic) = self.enqueue_for(controller, change) {
+                self.suspend((*change.key).clone(), Stage::Keys(controller), &panic);
+            }
+        }
+    }
+
+    fn enqueue_for(&mut self, controller: usize, change: &Change) -> Result<(), Panic> {
+        let it = &self.controllers[controller];
+        for key in contain(it.name(), || it.keys_for(&self.world, change))? {
+            self.queue.ask(TaskKey { controller, key });
+        }
+        Ok(())
+    }
+
+    /// The plan of a task and its breadth; `None` if the task is suspended or panics.
+    pub(super) fn plan(&mut self, task: &TaskKey, now: Now) -> Option<(Plan, usize)> {
+        if !self.quarantine.admit(task) {
+            return None;
+        }
+        let (controller, world) = (&self.controllers[task.controller], &self.world);
+        let planned = contain(controller.name(), || {
+            world.require_dependents(&task.key);
+            (controller.plan(world, &task.key, now), controller.breadth(world, &task.key))
+        });
+        match &planned {
+            Ok((plan, _)) if plan.steps.is_empty() => self.survived(task),
+            Ok(_) => {}
+            Err(panic) => self.panicked(task, panic),
+        }
+        planned.ok()
+    }
+
+    /// Quarantines the object for which a task's plan or call panicked.
+    pub(super) fn panicked(&mut self, task: &TaskKey, panic: &Panic) {
+        let object = panic.culprit.as_deref().unwrap_or(&task.key).clone();
+        let can_skip = self.controllers[task.controller].name() == scheduler::NAME
+            && self.world.get::<Pod>(&object).is_some_and(|pod| !pod.bound())
+            // A pod that panics although it is skipped would make the scheduler spin.
+            && !self.world.quarantined_pods.iter().any(|pod| *pod.key == object);
+        if can_skip {
+            self.suspend(object, Stage::Batch(task.clone()), panic);
+            self.skip_pods();
+            self.queue.ask(task.clone());
+        } else {
+            self.suspend(object, Stage::Plan(task.clone()), panic);
+        }
+    }
+
+    /// Releases the objects whose retry in this task has not panicked.
+    pub(super) fn survived(&mut self, task: &TaskKey) {
+        let tried = |stage: &Stage, entry: &Entry| {
+            entry.state == State::Trying && stage.task() == Some(task)
+        };
+        for (object, stage) in self.quarantine.select(tried) {
+            self.release(object, stage);
+        }
+    }
+
+    /// Retries what is due, and takes over new panics from the cache and the meter.
+    pub(super) fn retry_quarantined(&mut self) {
+        let now = self.quarantine.now;
+        let mut due =
+            self.quarantine.select(|_, entry| entry.retry_at().is_some_and(|at| at <= now));
+        let opaque = self.world.opaque.keys().map(|key| (key.clone(), Stage::Cache));
+        let unmetered = self.meter.panics.keys().map(|key| (key.clone(), Stage::Metrics));
+        due.extend(opaque.chain(unmetered).filter(|id| !self.quarantine.entries.contains_key(id)));
+        for (object, stage) in due {
+            let current = self.world.object(&object).cloned();
+            let panic = match &stage {
+                Stage::Cache => self.world.opaque.get(&object).cloned(),
+                Stage::Metrics if current.is_none() => self.meter.panics.remove(&object).and(None),
+                Stage::Metrics => self.meter.panics.get(&object).cloned(),
+                Stage::Keys(controller) => {
+                    current.and_then(|it| self.enqueue_for(*controller, &Change::added(it)).err())
+                }
+                Stage::Plan(task) | Stage::Batch(task) => {
+                    self.queue.ask(task.clone());
+                    self.quarantine.entries.entry((object, stage)).or_default().state = State::Due;
+                    continue;
+                }
+            };
+            match panic {
+                Some(panic) => self.suspend(object, stage, &panic),
+                None => self.release(object, stage),
+            }
+        }
+        self.skip_pods();
+    }
+
+    /// Records the Events of this step, also while the leader is overloaded.
+    pub(super) fn report_quarantined(&mut self, now: Now) -> Option<Action> {
+        let notices = std::mem::take(&mut self.quarantine.notices);
+        let steps = notices.iter().map(|notice| record(&self.world, notice, now));
+        (!notices.is_empty()).then(|| Action::Report(steps.collect()))
+    }
+
+    fn skip_pods(&mut self) {
+        let skipped = self
+            .quarantine
+            .select(|stage, entry| matches!(stage, Stage::Batch(_)) && entry.retry_at().is_some());
+        let pods = skipped.iter().filter_map(|(key, _)| self.world.get::<Pod>(key));
+        self.world.quarantined_pods = pods.map(Arc::clone).collect();
+    }
+
+    fn suspend(&mut self, object: ObjectKey, stage: Stage, panic: &Panic) {
+        self.announce(&object, &stage, (Severity::Warning, PANICKED), panic.event_message());
+        let entry = self.quarantine.entries.entry((object, stage)).or_default();
+        entry.delay = entry.delay.saturating_mul(2).clamp(FIRST_DELAY, RETRY_INTERVAL);
+        entry.state = State::Waiting { until: self.quarantine.now.saturating_add(entry.delay) };
+    }
+
+    fn release(&mut self, object: ObjectKey, stage: Stage) {
+        self.announce(&object, &stage, (Severity::Normal, RESUMED), RESUMED_MESSAGE.to_owned());
+        self.quarantine.entries.remove(&(object, stage));
+    }
+
+    fn announce(
+        &mut self,
+        key: &ObjectKey,
+        stage: &Stage,
+        (severity, reason): (Severity, &str),
+        message: String,
+    ) {
+        let component = match stage {
+            Stage::Cache => "controller-cache",
+            Stage::Metrics => "horizontal-pod-autoscaler",
+            Stage::Keys(controller) => self.controllers[*controller].name(),
+            Stage::Plan(task) | Stage::Batch(task) => self.controllers[task.controller].name(),
+        };
+        // A key without a name stands for a whole kind.
+        let key = if key.name.is_empty() { &leader_lease::key() } else { key };
+        // An Event about an Event could panic in turn, without end.
+        let object = self.world.object(key).filter(|_| key.resource != resources::EVENTS);
+        self.quarantine
+            .notices
+            .extend(object.map(|it| it.notice(component, severity, reason, message)));
+    }
+}

@@ -1,0 +1,263 @@
+//! Quarantine of a pod whose lifecycle or command panicked.
+//!
+//! The lifecycle is rolled back to its state before the panic, and running containers are left alone. Events are held, and replayed when
+//! the pod changes or [`RETRY_INTERVAL`] has passed. A pod that has to end and still panics is abandoned: a lifecycle that knows only its
+//! name kills the sandbox and releases its network and volumes.
+
+use std::mem::discriminant;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::containment::{
+    self, Counted, PANICKED, Panic, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
+};
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::{Now, Severity};
+
+use super::{Answer, Entry, NodeCommand, NodePods, Remains, hand_out, references_of, uid_of};
+use crate::teardown::TeardownStep;
+use crate::{Intent, Occurrence, Phase, PodCommand, PodEvent, PodLifecycle, Refusal, Stage};
+
+pub(super) const COMPONENT: &str = "kubelet";
+
+/// The work that is held for a quarantined pod.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Quarantine {
+    retry_at: Duration,
+    /// The newest version of the pod.
+    pod: Arc<Pod>,
+    /// The lifecycle could not be created, and the entry holds a placeholder.
+    is_new: bool,
+    remains: Option<Remains>,
+    events: Vec<PodEvent>,
+    /// Commands that panicked. The queue still counts them as running.
+    commands: Vec<PodCommand>,
+    _counted: Counted,
+}
+
+impl Quarantine {
+    /// Whether an event calls for a retry. A status update does not, because a retry may cause one.
+    pub(super) fn is_ended_by(&self, event: &PodEvent) -> bool {
+        let PodEvent::Desired(pod) = event else {
+            return matches!(
+                event,
+                PodEvent::Tick
+                    | PodEvent::Removed
+                    | PodEvent::Evicted(_)
+                    | PodEvent::NodeStopping { .. }
+                    | PodEvent::ReferencesChanged
+            );
+        };
+        let (old, new) = (&self.pod.metadata, &pod.metadata);
+        self.pod.spec != pod.spec
+            || old.labels != new.labels
+            || old.annotations != new.annotations
+            || old.deletion_timestamp != new.deletion_timestamp
+    }
+
+    /// Holds an event. Of the kinds that repeat without a command only the last is kept, which bounds the list.
+    fn hold(&mut self, event: PodEvent) {
+        use PodEvent::{Desired, Evicted, NodeMoved, ReferencesChanged, Removed, Tick};
+        if matches!(
+            event,
+            Desired(_) | Evicted(_) | NodeMoved { .. } | ReferencesChanged | Removed | Tick
+        ) {
+            self.events.retain(|held| discriminant(held) != discriminant(&event));
+        }
+        if let Desired(pod) = &event {
+            // First, so that a corrected spec applies to the event that panicked.
+            self.pod = Arc::clone(pod);
+            self.events.insert(0, event);
+        } else {
+            self.events.push(event);
+        }
+    }
+}
+
+impl NodePods {
+    /// Adds a pod whose lifecycle could not be created.
+    pub(super) fn begin_suspended(
+        &mut self,
+        now: Now,
+        (pod, remains): (Arc<Pod>, Option<Remains>),
+        panic: &Panic,
+        out: &mut Vec<NodeCommand>,
+    ) {
+        let mut entry = Entry::new(PodLifecycle::blank(identity(&pod), self.settings.clone(), now));
+        let held = entry.suspend(now, panic, out);
+        (held.pod, held.remains, held.is_new) = (pod, remains, true);
+        entry.abandon_if_ending(now, out);
+        self.insert(entry, Vec::new(), out);
+    }
+
+    /// Quarantines a pod whose command panicked.
+    pub(super) fn command_panicked(
+        &mut self,
+        now: Now,
+        uid: &str,
+        (command, panic): (PodCommand, Panic),
+        out: &mut Vec<NodeCommand>,
+    ) {
+        use PodCommand::{DetachNetwork, RemoveVolumes, StopSandbox};
+        let Some(entry) = self.pods.get_mut(uid) else { return };
+        if entry.is_abandoned && !matches!(command, StopSandbox | DetachNetwork | RemoveVolumes) {
+            // Nothing but the teardown is worth a retry.
+            return self.hear(now, uid, Answer::Done(command.dispatch()), out);
+        }
+        entry.suspend(now, &panic, out).commands.push(command);
+        entry.abandon_if_ending(now, out);
+    }
+
+    /// Repeats the work that is held for a pod.
+    pub(super) fn retry(&mut self, now: Now, uid: &str, out: &mut Vec<NodeCommand>) {
+        // Taken out, so that admission does not count the pod against itself.
+        let Some(mut entry) = self.pods.remove(uid) else { return };
+        let new = entry.quarantine.as_ref().filter(|held| held.is_new);
+        match new.map(|held| self.create(now, &held.pod, held.remains.as_ref())) {
+            Some(Err(panic)) => _ = entry.suspend(now, &panic, out),
+            Some(Ok((created, commands))) => {
+                entry = Entry { quarantine: entry.quarantine, ..created };
+                entry.enqueue(uid, commands, out);
+                entry.replay(now, out);
+            }
+            None => entry.replay(now, out),
+        }
+        self.pods.insert(uid.to_owned(), entry);
+    }
+}
+
+impl Entry {
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.quarantine.as_ref().map(|it| it.retry_at).or(self.wake)
+    }
+
+    /// Passes an event to the lifecycle, or holds it.
+    pub(super) fn take(&mut self, now: Now, event: PodEvent, out: &mut Vec<NodeCommand>) {
+        self.take_with(PodLifecycle::step, now, event, out);
+    }
+
+    pub(super) fn take_with(
+        &mut self,
+        step: fn(&mut PodLifecycle, Now, PodEvent, &mut Vec<PodCommand>),
+        now: Now,
+        mut event: PodEvent,
+        out: &mut Vec<NodeCommand>,
+    ) {
+        if let Some(quarantine) = &mut self.quarantine {
+            return quarantine.hold(event);
+        }
+        if let PodEvent::Desired(pod) = &mut event
+            && self.is_abandoned
+        {
+            *pod = identity(pod);
+        }
+        let snapshot = containment::is_enabled().then(|| (self.lifecycle.clone(), event.clone()));
+        let (uid, mut commands) = (self.uid(), Vec::new());
+        let result = contain(COMPONENT, || {
+            if let PodEvent::Desired(pod) = &event
+                && pod.spec != self.lifecycle.pod().spec
+            {
+                self.references = references_of(pod);
+            }
+            step(&mut self.lifecycle, now, event, &mut commands);
+            self.wake = self.lifecycle.next_wake();
+        });
+        match result.err().zip(snapshot) {
+            None => {
+                // It knows no containers, so it would report Failed while they still run.
+                if self.is_abandoned && !self.lifecycle.is_at_rest() {
+                    commands.retain(|it| !matches!(it, PodCommand::ReportStatus(_)));
+                    self.lifecycle.reported = None;
+                }
+                self.enqueue(&uid, commands, out);
+            }
+            Some((panic, (lifecycle, event))) => {
+                self.lifecycle = lifecycle;
+                self.suspend(now, &panic, out).hold(event);
+            }
+        }
+    }
+
+    /// Begins or extends the quarantine.
+    fn suspend(&mut self, now: Now, panic: &Panic, out: &mut Vec<NodeCommand>) -> &mut Quarantine {
+        self.record(Severity::Warning, PANICKED, panic.event_message(), out);
+        let pod = Arc::clone(self.lifecycle.pod());
+        let held = self
+            .quarantine
+            .get_or_insert_with(|| Box::new(Quarantine { pod, ..Quarantine::default() }));
+        held.retry_at = now.monotonic.saturating_add(RETRY_INTERVAL);
+        held
+    }
+
+    fn replay(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
+        let Some(held) = self.quarantine.take() else { return };
+        for event in held.events {
+            self.take(now, event, out);
+        }
+        if let Some(again) = &mut self.quarantine {
+            again.commands = held.commands;
+        } else {
+            self.record(Severity::Normal, RESUMED, RESUMED_MESSAGE.to_owned(), out);
+            hand_out(&self.uid(), held.commands, out);
+        }
+    }
+
+    /// Takes a quarantined pod down by force if it is deleted or evicted.
+    pub(super) fn abandon_if_ending(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
+        let Some(held) = self.quarantine.as_ref().filter(|_| !self.is_abandoned) else { return };
+        let old = &self.lifecycle;
+        let removed = old.removed || held.events.iter().any(|it| matches!(it, PodEvent::Removed));
+        let eviction =
+            |it: &PodEvent| if let PodEvent::Evicted(why) = it { Some(why.clone()) } else { None };
+        let verdict = old.verdict.clone().or_else(|| held.events.iter().find_map(eviction));
+        let is_deleted = removed || held.pod.metadata.deletion_timestamp.is_some();
+        if !is_deleted && verdict.is_none() {
+            return;
+        }
+        let message = "The pod was killed because its reconciliation panicked.".to_owned();
+        self.lifecycle = PodLifecycle {
+            stage: Stage::Teardown(TeardownStep::first()),
+            intent: if is_deleted { Intent::Delete } else { Intent::Finish },
+            removed,
+            frozen: removed || Phase::of(held.pod.status.as_ref()).is_terminal(),
+            verdict: Some(verdict.unwrap_or(Refusal { reason: PANICKED.to_owned(), message })),
+            ..PodLifecycle::blank(identity(&held.pod), old.settings.clone(), now)
+        };
+        self.queue.cancel_waiting();
+        for command in &held.commands {
+            self.queue.done(command.dispatch(), &mut Vec::new());
+        }
+        (self.quarantine, self.is_abandoned) = (None, true);
+        self.take(now, PodEvent::Tick, out);
+    }
+
+    /// Records an Event past the queue, which a command that panicked may block.
+    fn record(
+        &self,
+        severity: Severity,
+        reason: &str,
+        message: String,
+        out: &mut Vec<NodeCommand>,
+    ) {
+        let occurrence =
+            Occurrence { severity, reason: reason.to_owned(), message, field_path: None };
+        out.push(NodeCommand { uid: self.uid(), command: PodCommand::Record(occurrence) });
+    }
+
+    fn uid(&self) -> String {
+        uid_of(self.lifecycle.pod()).to_owned()
+    }
+}
+
+/// The pod without any field that may have caused the panic.
+fn identity(pod: &Pod) -> Arc<Pod> {
+    let (from, mut bare) = (&pod.metadata, Pod::default());
+    bare.metadata.uid.clone_from(&from.uid);
+    bare.metadata.namespace.clone_from(&from.namespace);
+    bare.metadata.name.clone_from(&from.name);
+    bare.metadata.deletion_timestamp =
+        from.deletion_timestamp.as_ref().map(|_| Time(Timestamp::UNIX_EPOCH));
+    Arc::new(bare)
+}

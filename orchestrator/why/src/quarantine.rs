@@ -1,0 +1,96 @@
+//! Diagnosis of quarantined objects of any kind, from the Events that the leader and the nodes repeat during a quarantine.
+
+use std::collections::BTreeMap;
+
+use podium_types::containment::{EVENT_PREFIX, PANICKED};
+use podium_types::kinds::{self, resources};
+use podium_types::namespace::{DEFAULT, SYSTEM};
+use podium_types::time::time_of;
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+
+use crate::Reason;
+use crate::glance::text;
+use crate::place::{Inquiry, Place, REPEATED_WITHIN_SECONDS};
+use crate::trouble::{About, Finding, Severity, Trouble, quote, word};
+
+/// With [`EVENT_BYTES_MAX`], this bounds what Events written by a tenant can cost.
+const EVENTS_MAX: usize = 2 * crate::LISTED_MAX;
+const EVENT_BYTES_MAX: usize = 8 << 10;
+
+/// The quarantined objects of a namespace, or the cluster-scoped ones if it is empty.
+pub(crate) fn all(inquiry: &Inquiry<'_>, namespace: &str) -> Vec<Trouble> {
+    let home = if namespace.is_empty() { DEFAULT } else { namespace };
+    let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + EVENT_PREFIX;
+    let stored = inquiry.look.state.under(&prefix, EVENTS_MAX).into_iter();
+    let mut events: Vec<Value> = stored
+        .filter(|it| it.len() <= EVENT_BYTES_MAX)
+        .filter_map(|it| serde_json::from_slice(it).ok())
+        .collect();
+    events.retain(|it| {
+        involved(it, "namespace") == namespace
+            && inquiry.is_within(REPEATED_WITHIN_SECONDS, time_of(&it["lastTimestamp"]))
+    });
+    // Within one second the panic counts as the later Event: a retry may resume and fail at once.
+    events.sort_by_key(|it| (time_of(&it["lastTimestamp"]), it["reason"] == PANICKED));
+    let mut latest = BTreeMap::new();
+    for it in &events {
+        latest.insert(
+            (involved(it, "uid"), involved(it, "fieldPath"), text(it, &["reportingComponent"])),
+            it,
+        );
+    }
+    let place = Place::new(inquiry, namespace);
+    let current = latest.into_values().filter(|it| it["reason"] == PANICKED && exists(&place, it));
+    let mut troubles: Vec<Trouble> = current.map(trouble).collect();
+    troubles.dedup_by(|one, other| one.name == other.name);
+    troubles
+}
+
+/// The quarantine of one object. `kind` is in lower case.
+pub(crate) fn one(
+    inquiry: &Inquiry<'_>,
+    namespace: &str,
+    kind: &str,
+    name: &str,
+) -> Option<Trouble> {
+    let cluster = (inquiry.look.sees_all && namespace == SYSTEM).then_some("");
+    let scopes = Some(namespace).filter(|it| !it.is_empty()).into_iter().chain(cluster);
+    let mut troubles = scopes.flat_map(|scope| all(inquiry, scope));
+    troubles.find(|it| it.about.name == name && it.about.kind.eq_ignore_ascii_case(kind))
+}
+
+fn involved<'a>(event: &'a Value, field: &str) -> &'a str {
+    text(event, &["involvedObject", field])
+}
+
+/// Whether the Event's object still exists. Custom resources are assumed to.
+fn exists(place: &Place<'_>, event: &Value) -> bool {
+    let [api, kind, name, uid] =
+        ["apiVersion", "kind", "name", "uid"].map(|it| involved(event, it));
+    let (group, version) = api.split_once('/').unwrap_or(("", api));
+    let Some(resource) = kinds::of_kind(group, version, kind) else { return true };
+    // A node's own Events carry its name as the uid.
+    let is_same = |it: Value| object::uid(&it) == uid || (kind == "Node" && uid == name);
+    place.get(resource.stored_as().clone(), name).is_some_and(is_same)
+}
+
+fn trouble(event: &Value) -> Trouble {
+    let [kind, namespace, name, part] =
+        ["kind", "namespace", "name", "fieldPath"].map(|it| involved(event, it));
+    let (about, component) =
+        (About::new(kind, namespace, name), word(text(event, &["reportingComponent"])));
+    let what = match part {
+        "" => format!("{about} is quarantined by {component}"),
+        part => format!("On {about}, {} is quarantined by {component}", quote(part)),
+    };
+    let next =
+        "This is a bug in Podium; please report it. Change the object to retry it, or delete it";
+    let finding = Finding::new(Reason::Quarantined, quote(text(event, &["message"])), next);
+    let told = finding
+        .with(Severity::Critical)
+        .since(time_of(&event["firstTimestamp"]))
+        .told(&about, &what);
+    // The object may have another trouble under its plain name.
+    Trouble { name: format!("{}:quarantined", told.name), ..told }
+}
