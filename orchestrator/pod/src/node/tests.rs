@@ -311,7 +311,7 @@ fn lifecycle_is_rolled_back_after_a_panic_and_its_event_is_replayed() {
 fn pod_whose_admission_panicked_is_retried_when_it_changes() {
     let (mut node, first) = (Node::new(), pod("u", "p", asks(100)));
     node.decide(|node, now, out| {
-        node.begin_suspended(now, (first.clone(), None), &injected_panic(), out)
+        node.begin_suspended(now, (first.clone(), None), &injected_panic(), out);
     });
     node.desire(&first);
     assert!(node.builds("u").is_empty());
@@ -325,7 +325,7 @@ fn evicted_pod_that_panics_fails_only_after_its_teardown() {
     node.desire(&pod("u", "p", asks(100)));
     let eviction = crate::Refusal { reason: "Evicted".to_owned(), message: String::new() };
     node.decide(|node, now, out| {
-        node.hear(now, "u", Answer::Event(PodEvent::Evicted(eviction)), out)
+        node.hear(now, "u", Answer::Event(PodEvent::Evicted(eviction)), out);
     });
     node.commands.clear();
     let panicked = Answer::Panicked(Box::new(PodCommand::PrepareVolumes), injected_panic());
