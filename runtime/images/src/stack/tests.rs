@@ -19,6 +19,7 @@ use tar::EntryType;
 use super::*;
 use crate::unpack::tests::{Layer, attribute, pax_record};
 
+const INODE_OF: &str = " inode of ";
 const XATTRS: [&str; 3] = ["user.a", "user.b", "system.posix_acl_access"];
 
 struct Fixture {
@@ -117,7 +118,7 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
                 let first_name = inodes.entry(found.ino()).or_insert_with(|| name.clone());
                 let content = found.is_file().then(|| Digest::of(&fs::read(&path).unwrap()));
                 let (time, target) = (found.mtime(), fs::read_link(&path).ok());
-                text += &format!(" {first_name:?} {time} {target:?} {content:?}");
+                text += &format!(" {time} {target:?} {content:?}{INODE_OF}{first_name:?}");
             }
             files.insert(name, text);
         }
@@ -207,13 +208,20 @@ proptest! {
         layers.extend(repeated);
         let fixture = Fixture::new();
         // Compares the longest prefix that umoci accepts: a random layer may contain a link loop or a dangling hard link.
-        let expected = loop {
+        let mut expected = loop {
             match fixture.umoci(&layers) {
                 Ok(tree) => break tree,
                 Err(error) => prop_assert!(error.contains("unpack entry") && layers.pop().is_some(), "{error}"),
             }
         };
-        prop_assert_eq!(describe(&fixture.mount(&layers).path("")), expected);
+        let mut actual = describe(&fixture.mount(&layers).path(""));
+        // A repeated layer is stored once, so its files stay hard-linked where umoci creates equal copies.
+        if (0..layers.len()).any(|index| layers[..index].contains(&layers[index])) {
+            for text in actual.values_mut().chain(expected.values_mut()) {
+                text.truncate(text.find(INODE_OF).unwrap_or(text.len()));
+            }
+        }
+        prop_assert_eq!(actual, expected);
     }
 }
 
@@ -232,6 +240,8 @@ fn unusual_entries_match_umoci() {
         Layer::new().file("d/own", "").file(".wh..wh..opq", ""),
         Layer::new().file("d/.wh.x", "").file("d/.wh..wh..opq", ""),
         Layer::new().file(".wh.d", "").file("d/new", "").file(".wh..wh.plnk", ""),
+        Layer::new().file("d/.wh.x", "").file(".wh.d", "").file(".wh.d", ""),
+        Layer::new().file("lib/.wh.libc", "").file("usr/.wh..wh..opq", ""),
         Layer::new().folder("n").file("n/.wh.absent", ""),
         Layer::new().file("d/../n", "").file("/../m", ""),
         Layer::new().pax(&[pax_record("path", b""), pax_record("uid", b"")].concat()).file("n", ""),

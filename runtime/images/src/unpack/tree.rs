@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Timestamps, XattrFlags, fchmod, fsetxattr,
-    futimens, linkat, mkdirat, mknodat, openat, openat2, statat, symlinkat, syncfs, unlinkat,
+    futimens, linkat, mkdirat, mknodat, openat, openat2, symlinkat, syncfs, unlinkat,
 };
 use rustix::io::Errno;
 
 use super::attributes::{Attributes, clear_xattrs};
-use super::merged::{Merged, Node, OPAQUE, is_opaque};
+use super::merged::{Merged, Node, OPAQUE};
 
 /// The mode of a directory that no layer lists.
 const DIRECTORY_MODE: u32 = 0o755;
@@ -29,7 +29,8 @@ pub(super) struct Tree {
     merged: Merged,
     /// The times of directories are set last, because creating an entry changes the time of its parent.
     times: BTreeMap<PathBuf, Timestamps>,
-    whiteouts: BTreeSet<PathBuf>,
+    /// Whiteouts, and directories that the archive has not listed.
+    unlisted: BTreeSet<PathBuf>,
     /// Skipped device nodes. Hard links to them are skipped too.
     devices: BTreeSet<PathBuf>,
 }
@@ -49,7 +50,7 @@ impl Tree {
             root: File::open(target)?,
             merged: Merged::new(target, lower),
             times: BTreeMap::new(),
-            whiteouts: BTreeSet::new(),
+            unlisted: BTreeSet::new(),
             devices: BTreeSet::new(),
         })
     }
@@ -66,6 +67,7 @@ impl Tree {
         let at = self.locate(path)?;
         let directory = self.open_directory(&at.path).or_else(|_| self.create_directory(&at))?;
         clear_xattrs(&directory)?;
+        self.unlisted.remove(&at.path);
         self.times.insert(at.path, attributes.times());
         attributes.apply(&directory)
     }
@@ -120,6 +122,8 @@ impl Tree {
     pub(super) fn opaque(&mut self, path: &Path) -> io::Result<()> {
         let (directory, path) = self.ensure_directory(path)?;
         if path.file_name().is_some() {
+            self.unlisted.remove(&path);
+            self.prune(&path)?;
             return set_opaque(&directory);
         }
         // overlayfs ignores the attribute on the root of a layer.
@@ -128,11 +132,13 @@ impl Tree {
 
     /// Hides a path of the lower layers. Entries of this layer stay.
     pub(super) fn whiteout(&mut self, path: &Path) -> io::Result<()> {
-        let Node { path, file: Some(file), .. } = self.lookup(path)? else { return Ok(()) };
+        let path = self.lookup(path)?.path;
+        self.prune(&path)?;
+        let Some(file) = self.lookup(&path)?.file else { return Ok(()) };
         if file.is_lower {
             let at = self.locate(&path)?;
             mknodat(&at.parent, at.name, FileType::CharacterDevice, Mode::empty(), 0)?;
-            self.whiteouts.insert(at.path);
+            self.unlisted.insert(at.path);
         } else if file.metadata.is_dir() {
             set_opaque(&self.open_directory(&path)?)?;
         }
@@ -141,17 +147,6 @@ impl Tree {
 
     /// Completes the layer and makes it durable. Returns whether its content depends on the lower layers.
     pub(super) fn finish(self) -> io::Result<bool> {
-        // Below an opaque directory, overlayfs would list a whiteout as an entry that cannot be opened.
-        for path in &self.whiteouts {
-            let (parent, name) = split(path)?;
-            if let Ok(directory) = self.open_directory(parent)
-                && let Ok(stat) = statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW)
-                && FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice
-                && parent.ancestors().any(|path| is_opaque(&self.target.join(path)))
-            {
-                unlinkat(&directory, name, AtFlags::empty())?;
-            }
-        }
         for (path, times) in &self.times {
             // A later entry may have replaced the directory.
             if let Ok(directory) = self.open_directory(path) {
@@ -162,6 +157,25 @@ impl Tree {
         syncfs(&self.root)?;
         self.root.sync_all()?;
         Ok(self.merged.depends_on_lower)
+    }
+
+    /// Removes the whiteouts in a subtree that is about to be hidden, and the directories that were created only to hold them.
+    /// Below an opaque directory, overlayfs would list a whiteout as an entry that cannot be opened.
+    fn prune(&mut self, subtree: &Path) -> io::Result<()> {
+        let following = self.unlisted.range(subtree.to_owned()..);
+        let paths: Vec<_> = following.take_while(|it| it.starts_with(subtree)).cloned().collect();
+        for path in paths.iter().rev() {
+            self.unlisted.remove(path);
+            let (parent, name) = split(path)?;
+            // A later entry may have replaced the parent.
+            let Ok(parent) = self.open_directory(parent) else { continue };
+            match unlinkat(&parent, name, AtFlags::REMOVEDIR) {
+                Err(Errno::NOTDIR) => unlinkat(&parent, name, AtFlags::empty())?,
+                Err(Errno::NOENT | Errno::NOTEMPTY) => {}
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     /// Looks a path up in the merged tree, without following its last component.
@@ -194,6 +208,7 @@ impl Tree {
             if file.as_ref().is_none_or(|file| file.is_lower) {
                 let (parent, name) = (self.open_directory(&resolved)?, split(&path)?.1);
                 let new = self.create_directory(&Location { parent, name, path: path.clone() })?;
+                self.unlisted.insert(path.clone());
                 if let Some(lower) = file.filter(|file| file.metadata.is_dir()) {
                     let attributes = Attributes::of(&File::open(lower.host_path)?)?;
                     attributes.apply(&new)?;
@@ -214,7 +229,7 @@ impl Tree {
         Ok(openat2(&self.root, Path::new(".").join(path), flags, Mode::empty(), resolve)?.into())
     }
 
-    fn create_directory(&self, at: &Location<'_>) -> io::Result<File> {
+    fn create_directory(&mut self, at: &Location<'_>) -> io::Result<File> {
         let has_replaced = self.remove(at)?;
         mkdirat(&at.parent, at.name, Mode::from_raw_mode(DIRECTORY_MODE))?;
         let directory = self.open_directory(&at.path)?;
@@ -226,7 +241,8 @@ impl Tree {
     }
 
     /// Returns whether there was something to remove.
-    fn remove(&self, at: &Location<'_>) -> io::Result<bool> {
+    fn remove(&mut self, at: &Location<'_>) -> io::Result<bool> {
+        self.unlisted.remove(&at.path);
         match unlinkat(&at.parent, at.name, AtFlags::empty()) {
             Err(Errno::NOENT) => return Ok(false),
             Err(Errno::ISDIR) => fs::remove_dir_all(self.target.join(&at.path))?,
