@@ -138,3 +138,5 @@ impl fmt::Debug for Schema {
 
 #[cfg(test)]
 mod agreement;
+#[cfg(test)]
+mod workload_fields;

@@ -7,6 +7,7 @@
 
 pub(crate) mod metadata;
 pub(crate) mod range;
+mod ratchet;
 mod report;
 pub(crate) mod selector;
 pub(crate) mod signer;
@@ -78,7 +79,7 @@ pub fn create(definition: &Definition, object: &Value) -> Vec<Cause> {
     let mut report = Report::default();
     metadata::create(&mut report, definition, object);
     definition.rules.validate(&mut report, object, None);
-    report.into_causes()
+    ratchet::on_create(report, object)
 }
 
 /// What speaks against this object in the place of the stored one.
@@ -87,7 +88,7 @@ pub fn update(definition: &Definition, new: &Value, old: &Value) -> Vec<Cause> {
     let mut report = Report::default();
     metadata::update(&mut report, new, old);
     definition.rules.validate(&mut report, new, Some(old));
-    report.into_causes()
+    ratchet::on_update(report, definition, old)
 }
 
 /// What speaks against this object in the place of the stored one, of which a part was written: `status`, `approval`.
@@ -99,7 +100,7 @@ pub fn update_part(definition: &Definition, part: &str, new: &Value, old: &Value
         definition.rules.validate_status(&mut report, new);
     }
     definition.rules.validate_part(&mut report, part, new, old);
-    report.into_causes()
+    ratchet::on_update(report, definition, old)
 }
 
 /// What speaks against the labels and annotations of an object that was not decoded.

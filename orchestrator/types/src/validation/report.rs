@@ -49,6 +49,7 @@ impl fmt::Display for Path<'_> {
 #[derive(Debug, Default)]
 pub struct Report {
     causes: Vec<Cause>,
+    ratcheted: Option<Box<Report>>,
 }
 
 impl Report {
@@ -58,7 +59,19 @@ impl Report {
     }
 
     pub(crate) fn into_causes(self) -> Vec<Cause> {
-        self.causes
+        let (mut causes, ratcheted) = self.into_parts();
+        causes.extend(ratcheted);
+        causes
+    }
+
+    /// The report for rules that objects stored by an earlier release may break; see [`super::ratchet`].
+    pub(crate) fn ratcheted(&mut self) -> &mut Self {
+        self.ratcheted.get_or_insert_default()
+    }
+
+    /// The unconditional causes, and the ratcheted ones.
+    pub(super) fn into_parts(self) -> (Vec<Cause>, Vec<Cause>) {
+        (self.causes, self.ratcheted.map(|report| report.into_causes()).unwrap_or_default())
     }
 
     fn push(&mut self, reason: CauseReason, path: &Path<'_>, message: String) {
@@ -116,6 +129,18 @@ impl Report {
     /// Something of Kubernetes that Podium does not do yet.
     pub(crate) fn not_yet(&mut self, path: &Path<'_>) {
         self.forbidden(path, "not supported by Podium yet");
+    }
+
+    /// Rejects an unsupported field of `object`, unless it is absent or empty.
+    pub(crate) fn not_yet_if_set(&mut self, path: &Path<'_>, object: &Value, field: &str) {
+        let is_empty = match &object[field] {
+            Value::Array(list) => list.is_empty(),
+            Value::Object(map) => map.is_empty(),
+            value => value.is_null() || value == "",
+        };
+        if !is_empty {
+            self.not_yet(&path.child(field));
+        }
     }
 
     /// One cause for each reason against a value.

@@ -1,6 +1,7 @@
 mod changes;
 mod content;
 mod projections;
+mod ratcheting;
 mod resolvers;
 mod storage;
 mod workloads;

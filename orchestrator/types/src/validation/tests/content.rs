@@ -200,10 +200,6 @@ fn what_podium_does_not_do_yet_is_refused_by_name() {
             "spec.containers[0].securityContext.seccompProfile.type",
         ),
         (
-            container(json!({"securityContext": {"seLinuxOptions": {"type": "spc_t"}}})),
-            "spec.containers[0].securityContext.seLinuxOptions",
-        ),
-        (
             container(json!({"ports": [{"containerPort": 80, "hostPort": 8080, "hostIP": "::1"}]})),
             "spec.containers[0].ports[0].hostIP",
         ),
@@ -217,11 +213,12 @@ fn what_podium_does_not_do_yet_is_refused_by_name() {
 }
 
 #[test]
-fn options_of_selinux_that_name_nothing_ask_for_nothing() {
-    for options in [json!({}), json!({"level": "", "role": "", "type": "", "user": ""})] {
-        let object = container(json!({"securityContext": {"seLinuxOptions": options}}));
-        assert_eq!(refused(of("Pod"), object), Vec::<String>::new());
-    }
+fn selinux_and_windows_options_are_accepted() {
+    let context =
+        json!({"seLinuxOptions": {"type": "spc_t"}, "windowsOptions": {"runAsUserName": "a"}});
+    let mut object = container(json!({"securityContext": context}));
+    object["spec"]["securityContext"] = context;
+    assert_eq!(refused(of("Pod"), object), Vec::<String>::new());
 }
 
 #[test]

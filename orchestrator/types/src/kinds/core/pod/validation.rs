@@ -25,6 +25,7 @@ pub(super) use update::update;
 pub(crate) use volume::host_path;
 
 const DEADLINE_SECONDS: i64 = i32::MAX as i64;
+const PROFILE_TYPES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 const DNS_POLICIES: [&str; 4] = ["ClusterFirst", "ClusterFirstWithHostNet", "Default", "None"];
 
 pub(super) fn pod(report: &mut Report, object: &Value) {
@@ -209,21 +210,22 @@ fn security(report: &mut Report, path: &Path<'_>, context: &Value) {
         let reasons = names::sysctl(name);
         report.reasons(&path.child("sysctls").index(index).child("name"), name, reasons);
     }
-    foreign(report, path, context);
+    for (field, values) in [
+        ("supplementalGroupsPolicy", ["Merge", "Strict"]),
+        ("seLinuxChangePolicy", ["MountOption", "Recursive"]),
+    ] {
+        report.ratcheted().one_of(&path.child(field), &context[field], &values);
+    }
+    app_armor(report, &path.child("appArmorProfile"), &context["appArmorProfile"]);
 }
 
-/// Ways of confinement that our kernel and nodes do not have. Empty ones ask for nothing, also if they name options with no
-/// value, as charts do.
-fn foreign(report: &mut Report, path: &Path<'_>, context: &Value) {
-    let asks = |option: &Value| !option.is_null() && option != "";
-    for field in ["seLinuxOptions", "windowsOptions"] {
-        if context[field].as_object().is_some_and(|options| options.values().any(asks)) {
-            report.not_yet(&path.child(field));
-        }
+/// Nodes have no AppArmor, so the runtime's default is no profile.
+fn app_armor(report: &mut Report, path: &Path<'_>, profile: &Value) {
+    if text(profile, "type") == "Localhost" {
+        return report.not_yet(&path.child("type"));
     }
-    if text(&context["appArmorProfile"], "type") == "Localhost" {
-        report.not_yet(&path.child("appArmorProfile").child("type"));
-    }
+    report.ratcheted().one_of(&path.child("type"), &profile["type"], &PROFILE_TYPES);
+    report.ratcheted().not_yet_if_set(path, profile, "localhostProfile");
 }
 
 fn identity(report: &mut Report, path: &Path<'_>, id: &Value) {
@@ -238,24 +240,18 @@ fn profile(report: &mut Report, path: &Path<'_>, profile: &Value) {
     }
     match text(profile, "type") {
         "" => report.required(&path.child("type"), "type is required when seccompProfile is set"),
-        "Localhost" => report.not_yet(&path.child("type")),
-        "RuntimeDefault" | "Unconfined" => {}
-        _ => {
-            let supported = ["Localhost", "RuntimeDefault", "Unconfined"];
-            report.not_supported(&path.child("type"), &profile["type"], &supported);
-        }
+        "Localhost" => return report.not_yet(&path.child("type")),
+        _ => report.one_of(&path.child("type"), &profile["type"], &PROFILE_TYPES),
     }
+    report.ratcheted().not_yet_if_set(path, profile, "localhostProfile");
 }
 
 /// What would change how the pod runs, and is not done yet.
 fn not_yet(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for field in ["resourceClaims", "resources", "schedulingGroup", "evictionResponders"] {
-        let value = &spec[field];
-        let empty = value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty);
-        if !empty && value.as_object().is_none_or(|object| !object.is_empty()) {
-            report.not_yet(&path.child(field));
-        }
+        report.not_yet_if_set(path, spec, field);
     }
+    report.ratcheted().one_of(&path.child("os"), &spec["os"]["name"], &["linux", "windows"]);
     if text(&spec["os"], "name") == "windows" {
         report.not_yet(&path.child("os").child("name"));
     }

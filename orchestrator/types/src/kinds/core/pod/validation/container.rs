@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{environment, ephemeral, foreign, identity, probe, profile, resize, restart, volume};
+use super::{app_armor, environment, ephemeral, identity, probe, profile, resize, restart, volume};
 use crate::names;
 use crate::object::{at, bool_at, i64_at};
 use crate::quantity::{self, Quantity};
@@ -244,7 +244,9 @@ fn security(report: &mut Report, path: &Path<'_>, context: &Value) {
             report.invalid(path, context.clone(), detail);
         }
     }
-    foreign(report, path, context);
+    let types = ["Default", "Unmasked"];
+    report.ratcheted().one_of(&path.child("procMount"), &context["procMount"], &types);
+    app_armor(report, &path.child("appArmorProfile"), &context["appArmorProfile"]);
     if text(context, "procMount") == "Unmasked" {
         report.not_yet(&path.child("procMount"));
     }

@@ -75,6 +75,9 @@ pub(super) fn field_reference(
     source: &Value,
     subscripts: &[&str],
 ) {
+    if source["apiVersion"] != "v1" {
+        report.ratcheted().not_yet_if_set(path, source, "apiVersion");
+    }
     let field = text(source, "fieldPath");
     let path = path.child("fieldPath");
     if field.is_empty() {

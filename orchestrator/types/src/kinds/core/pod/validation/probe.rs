@@ -95,6 +95,12 @@ fn handler(report: &mut Report, path: &Path<'_>, object: &Value, kinds: &[&str])
             "exec" => {}
             "httpGet" => http(report, &path, handler),
             "grpc" if handler["mode"] == "TLS" => report.not_yet(&path.child("mode")),
+            "grpc" => {
+                port_or_name(report, &path.child("port"), &handler["port"]);
+                if handler["mode"] != "Plaintext" {
+                    report.ratcheted().not_yet_if_set(&path, handler, "mode");
+                }
+            }
             "sleep" => report.not_negative(&path.child("seconds"), &handler["seconds"]),
             _ => port_or_name(report, &path.child("port"), &handler["port"]),
         }
@@ -110,6 +116,9 @@ fn http(report: &mut Report, path: &Path<'_>, request: &Value) {
     }
     port_or_name(report, &path.child("port"), &request["port"]);
     report.one_of(&path.child("scheme"), &request["scheme"], &["HTTP", "HTTPS"]);
+    if request["protocol"] != "HTTP1" {
+        report.ratcheted().not_yet_if_set(path, request, "protocol");
+    }
     for (index, header) in items(request, "httpHeaders").iter().enumerate() {
         let name = text(header, "name");
         let path = path.child("httpHeaders");

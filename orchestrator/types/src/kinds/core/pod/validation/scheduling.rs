@@ -146,6 +146,9 @@ pub(super) fn spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
             report.invalid(&path.child("maxSkew"), skew, "must be greater than zero");
         }
         topology_key(report, &path, constraint);
+        for field in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
+            report.ratcheted().one_of(&path.child(field), &constraint[field], &["Honor", "Ignore"]);
+        }
         let actions = ["DoNotSchedule", "ScheduleAnyway"];
         report.one_of(&path.child("whenUnsatisfiable"), &constraint["whenUnsatisfiable"], &actions);
         if constraint["whenUnsatisfiable"].is_null() {

@@ -81,8 +81,12 @@ pub(super) fn volumes<'a>(
 }
 
 fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
+    report.ratcheted().not_yet_if_set(path, source, "defaultUser");
     match kind {
         "emptyDir" => {
+            if source["mode"] != 0o777 {
+                report.ratcheted().not_yet_if_set(path, source, "mode");
+            }
             report.one_of(&path.child("medium"), &source["medium"], &["", "Memory"]);
             let limit = quantity::of(&source["sizeLimit"]);
             if let Some(limit) = limit.filter(|limit| limit.is_negative()) {
@@ -140,6 +144,7 @@ fn files(report: &mut Report, path: &Path<'_>, name: &str, source: &Value) {
         }
         file_path(report, &path.child("path"), text(item, "path"));
         mode(report, &path.child("mode"), &item["mode"]);
+        report.ratcheted().not_yet_if_set(&path, item, "user");
     }
 }
 
@@ -149,6 +154,7 @@ fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
         let path = list.index(index);
         file_path(report, &path.child("path"), text(item, "path"));
         mode(report, &path.child("mode"), &item["mode"]);
+        report.ratcheted().not_yet_if_set(&path, item, "user");
         let (field, resource) = (&item["fieldRef"], &item["resourceFieldRef"]);
         if !field.is_null() && !resource.is_null() {
             report.invalid(
@@ -212,9 +218,7 @@ fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
 fn token(report: &mut Report, path: &Path<'_>, source: &Value) {
     token_seconds(report, &path.child("expirationSeconds"), &source["expirationSeconds"]);
     file_path(report, &path.child("path"), text(source, "path"));
-    if !source["user"].is_null() {
-        report.not_yet(&path.child("user"));
-    }
+    report.not_yet_if_set(path, source, "user");
 }
 
 fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
@@ -229,9 +233,7 @@ fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&st
         label_selector(report, &path.child("labelSelector"), &source["labelSelector"]);
     }
     own_file(report, &path.child("path"), text(source, "path"), all);
-    if !source["user"].is_null() {
-        report.not_yet(&path.child("user"));
-    }
+    report.not_yet_if_set(path, source, "user");
 }
 
 fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
@@ -251,9 +253,7 @@ fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str
         report.required(path, &format!("must specify one of {}", CREDENTIAL_FILES.join(", ")));
     }
     named.for_each(|field| own_file(report, &path.child(field), text(source, field), all));
-    if !source["user"].is_null() {
-        report.not_yet(&path.child("user"));
-    }
+    report.not_yet_if_set(path, source, "user");
 }
 
 /// The paths that the sources of a projected volume name, each as often as they do.
@@ -334,5 +334,24 @@ pub(super) fn mounts(
         }
         let ways = ["Bidirectional", "HostToContainer", "None"];
         report.one_of(&path.child("mountPropagation"), &mount["mountPropagation"], &ways);
+        report.ratcheted().not_yet_if_set(&path, mount, "bindMountOptions");
+        // Kubernetes reports this field without the mount's index.
+        recursive_read_only(report.ratcheted(), &list.child("recursiveReadOnly"), mount);
+    }
+}
+
+fn recursive_read_only(report: &mut Report, path: &Path<'_>, mount: &Value) {
+    report.one_of(path, &mount["recursiveReadOnly"], &["Disabled", "Enabled", "IfPossible"]);
+    if !matches!(text(mount, "recursiveReadOnly"), "Enabled" | "IfPossible") {
+        return;
+    }
+    if mount["readOnly"] != true {
+        report.forbidden(path, "may only be specified when readOnly is true");
+    }
+    if !matches!(text(mount, "mountPropagation"), "" | "None") {
+        report.forbidden(
+            path,
+            "may only be specified when mountPropagation is None or not specified",
+        );
     }
 }
