@@ -1,4 +1,6 @@
-//! Images that cannot be had. The words are those of `podium_images`: what each mirror and then the registry has answered.
+//! Diagnosis of failed image pulls.
+//!
+//! The input is the message of `podium_images::PullError`: one error for each mirror and then the registry, separated by `; `.
 
 use podium_types::kind::resources;
 use podium_types::object::{creation_timestamp, list_at};
@@ -11,19 +13,68 @@ use crate::trouble::{Finding, quote, word};
 /// More Secrets than this are not looked into.
 const SECRETS_MAX: usize = 16;
 
+const CORRECT_NAME: &str =
+    "Correct the name or the tag of the image (`kubectl set image`), or push it";
+const OFFLINE: &str = "A cluster started with `podium up --offline` has no internet access: add the image with `podium load`, or start it without --offline";
+
+/// The cause of one endpoint's failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    NotFound,
+    Unauthorized,
+    RateLimit,
+    ServerError,
+    NotARegistry,
+    Dns,
+    Proxy,
+    Untrusted,
+    Validity,
+    WrongName,
+    PlainHttp,
+    TlsRequired,
+    Connection,
+}
+
+/// The first match wins.
+const PATTERNS: &[(&str, Cause)] = &[
+    (": 401: ", Cause::Unauthorized),
+    (": 403: ", Cause::Unauthorized),
+    ("unexpected answer: 429", Cause::RateLimit),
+    ("unexpected answer: 5", Cause::ServerError),
+    ("unexpected answer: ", Cause::NotARegistry),
+    (" not found: ", Cause::NotFound),
+    ("proxy connection failed", Cause::Proxy),
+    ("failed to lookup address", Cause::Dns),
+    ("certificate expired", Cause::Validity),
+    ("certificate not valid yet", Cause::Validity),
+    ("certificate not valid for name", Cause::WrongName),
+    ("failed to verify certificate", Cause::Untrusted),
+    ("HTTP response to HTTPS client", Cause::PlainHttp),
+    ("HTTP request to an HTTPS server", Cause::TlsRequired),
+    (": manifest ", Cause::Connection),
+    (": blob ", Cause::Connection),
+];
+
+/// One endpoint's failure.
+#[derive(Clone, Copy)]
+struct Failure<'a> {
+    cause: Cause,
+    message: &'a str,
+    is_mirror: bool,
+}
+
 /// `reason` and `message` are those of the container that waits.
 pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str) -> Finding {
     let last =
         message.rsplit_once("failed to pull image \"").and_then(|it| it.1.split_once("\": "));
     let answers = last.map_or(message, |it| it.1);
+    let (host, repository) = split_image(image);
     let (image, said) = (quote(image), quote(answers));
-    let has = |words: &[&str]| words.iter().any(|it| answers.contains(it));
-    let correct = "Correct the name or the tag of the image (`kubectl set image`), or push it";
     if reason == "InvalidImageName" {
         return Finding::new(
             Reason::ImageNotFound,
-            format!("{image:?} is no name of an image ({said})"),
-            correct,
+            format!("{image:?} is not a valid image name ({said})"),
+            CORRECT_NAME,
         );
     }
     if reason == "ErrImageNeverPull" {
@@ -34,64 +85,175 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
         return Finding::new(
             Reason::ImageNotFound,
             because,
-            "Put the image on the node, or let it be pulled",
-        );
-    }
-    if has(&[": 401: ", ": 403: "]) {
-        return locked(pod, &image);
-    }
-    if has(&[" not found: "]) {
-        return Finding::new(
-            Reason::ImageNotFound,
-            format!("the registry has no image {image} ({said})"),
-            correct,
+            "Add the image with `podium load`, or change imagePullPolicy so that it is pulled",
         );
     }
     if let Some(full) = pod.lacking(answers) {
         return full;
     }
-    if has(&["failed to verify certificate"]) {
-        let next = "Have the machines trust its authority (machine.certificates in their config), or renew its certificate";
-        return Finding::new(
-            Reason::RegistryUnreachable,
-            format!("the registry of {image} is not believed ({said})"),
-            next,
-        );
-    }
-    if has(&[": manifest ", ": blob "]) && !has(&["unexpected answer", "digest mismatch"]) {
-        return unreachable(pod, &image, &said);
-    }
-    let next = if has(&[" is not signed by "]) {
-        "Sign it (`cosign sign --key`) with a key that imageSignatures has for it in the machines' config"
-    } else {
-        "Use an image that is whole and for this node's processor; if the registry is busy, wait: the node tries again"
+    let failures = failures(answers, host);
+    let Some(failure) = decisive(&failures) else {
+        let next = if answers.contains(" is not signed by ") {
+            "Sign it (`cosign sign --key`) with a key that imageSignatures has for it in the machines' config"
+        } else if answers.contains("no match for platform") {
+            "Use an image that is built for this node's architecture"
+        } else {
+            "The image is damaged or unsupported: build and push it again, or use another"
+        };
+        let because = format!("the image {image} cannot be pulled ({said})");
+        return Finding::new(Reason::PullFailed, because, next);
     };
-    Finding::new(Reason::PullFailed, format!("the image {image} cannot be pulled ({said})"), next)
-}
-
-fn unreachable(pod: Pod<'_, '_>, image: &str, said: &str) -> Finding {
+    // Docker Hub returns 401 for a repository that does not exist, but its official images are never private.
+    let is_official =
+        host == "docker.io" && !repository.trim_start_matches("library/").contains('/');
+    let has_no_secrets = list_at(pod.object, &["spec", "imagePullSecrets"]).is_empty();
+    let from_hub =
+        failure.message.contains("docker.io: manifest ") && failure.message.contains(": 401: ");
+    let cause =
+        if is_official && has_no_secrets && from_hub { Cause::NotFound } else { failure.cause };
     let node = pod.node().unwrap_or_default();
-    if holds(&node, "NameserversSilent").is_some_and(|it| it["reason"] == "AllSilent") {
-        let because = format!(
-            "the nameservers of node {} do not answer, so it does not find the registry of {image}",
-            pod.node_name()
-        );
-        return Finding::new(Reason::NameserversSilent, because, pod.see_node());
+    let has_no_dns =
+        holds(&node, "NameserversSilent").is_some_and(|it| it["reason"] == "AllSilent");
+    match cause {
+        Cause::Unauthorized if !failure.is_mirror => unauthorized(pod, &image),
+        Cause::Dns | Cause::Connection if has_no_dns => {
+            let because = format!(
+                "the nameservers of node {} do not answer, so it does not find the registry of {image}",
+                pod.node_name()
+            );
+            Finding::new(Reason::NameserversSilent, because, pod.see_node())
+        }
+        _ => explain(Failure { cause, ..failure }, &failures, &image),
     }
-    Finding::new(
-        Reason::RegistryUnreachable,
-        format!("the registry of {image} is not reached ({said})"),
-        "Check the host in the image's name, and that machines have a way to it (machine.proxy and registries in their config)",
-    )
 }
 
-/// The registry wants to know who asks.
-fn locked(pod: Pod<'_, '_>, image: &str) -> Finding {
+/// Splits an image name into its registry's host and the rest.
+fn split_image(image: &str) -> (&str, &str) {
+    match image.split_once('/') {
+        Some(("index.docker.io", rest)) => ("docker.io", rest),
+        Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (host, rest),
+        Some(_) | None => ("docker.io", image),
+    }
+}
+
+fn failures<'a>(message: &'a str, host: &str) -> Vec<Failure<'a>> {
+    let host = if host == "docker.io" { "registry-1.docker.io" } else { host };
+    let host = host.trim_end_matches(":443").trim_end_matches(":80");
+    let parse = |message: &'a str| {
+        let (_, cause) = *PATTERNS.iter().find(|(pattern, _)| message.contains(pattern))?;
+        let server = message.split_once(": ")?.0.split_once("://");
+        let is_mirror = server.is_some_and(|(_, server)| !server.eq_ignore_ascii_case(host));
+        Some(Failure { cause, message, is_mirror })
+    };
+    message.split("; ").filter(|it| !it.contains("digest mismatch")).filter_map(parse).collect()
+}
+
+/// Picks the failure to act on. Only the registry itself can establish that an image does not exist, so a mirror's 404 counts last.
+/// If the registry is unreachable, a broken mirror comes first: it may be the only intended route.
+fn decisive<'a>(failures: &[Failure<'a>]) -> Option<Failure<'a>> {
+    failures.iter().rev().copied().min_by_key(|failure| match (failure.is_mirror, failure.cause) {
+        (false, Cause::NotFound | Cause::Unauthorized | Cause::RateLimit) => 0,
+        (true, Cause::NotFound) => 3,
+        (true, _) => 1,
+        (false, _) => 2,
+    })
+}
+
+fn explain(failure: Failure<'_>, all: &[Failure<'_>], image: &str) -> Finding {
+    let (reason, problem, next) = advice(failure);
+    let server = if failure.is_mirror { "the mirror" } else { "the registry" };
+    let message = quote(failure.message);
+    let mut because = match failure.cause {
+        Cause::NotFound => format!("{server} {problem} {image} ({message})"),
+        _ => format!("{server} of {image} {problem} ({message})"),
+    };
+    match all.iter().find(|it| it.is_mirror && it.cause != failure.cause) {
+        Some(mirror) if mirror.cause == Cause::NotFound => {
+            because.push_str(", and a mirror does not have this name and tag");
+        }
+        Some(mirror) => {
+            because += &format!(", and a mirror failed too ({})", quote(mirror.message));
+        }
+        None => {}
+    }
+    match failure.cause {
+        Cause::Dns | Cause::Connection => {
+            Finding::new(reason, because, format!("{next}. {OFFLINE}"))
+        }
+        _ => Finding::new(reason, because, next),
+    }
+}
+
+/// The reason, the problem and the next step.
+fn advice(failure: Failure<'_>) -> (Reason, &'static str, &'static str) {
+    let unreachable = |problem, next| (Reason::RegistryUnreachable, problem, next);
+    let failed = |problem, next| (Reason::PullFailed, problem, next);
+    match failure.cause {
+        Cause::NotFound => (Reason::ImageNotFound, "has no image", CORRECT_NAME),
+        Cause::Unauthorized => failed(
+            "denies access",
+            "Check the image's name, and the mirror's username and password under registries in the machine config; imagePullSecrets are not sent to mirrors",
+        ),
+        Cause::RateLimit => failed(
+            "is rate-limiting pulls",
+            "Log in with imagePullSecrets for a higher limit, add a mirror under registries in the machine config, or wait: the node retries",
+        ),
+        Cause::ServerError => failed(
+            "reports a server error",
+            "Check that server's health, or wait: the node retries",
+        ),
+        Cause::NotARegistry => failed(
+            "sent an unexpected response",
+            "Check that the host and port are those of a registry; for a mirror, also check the path of its url and overridePath in the machine config",
+        ),
+        Cause::Dns => unreachable(
+            "is not reached, because DNS does not resolve its host",
+            "Check the host name and the machines' nameservers; behind a proxy, set machine.proxy",
+        ),
+        Cause::Proxy => unreachable(
+            "is not reached through the proxy",
+            "Check the address and credentials in machine.proxy, and that the host exists and the proxy allows it; list an internal registry in machine.proxy.except",
+        ),
+        Cause::Untrusted => unreachable(
+            "has an untrusted TLS certificate",
+            "Add its CA or self-signed certificate to machine.certificates, or set its ca or insecureSkipVerify under registries in the machine config",
+        ),
+        Cause::Validity => unreachable(
+            "has a TLS certificate that is expired or not valid yet",
+            "Renew the certificate, or correct the node's clock",
+        ),
+        Cause::WrongName => unreachable(
+            "has a TLS certificate for another name",
+            "Use a host name that the certificate lists, or reissue it with this host in subjectAltName; the common name is ignored",
+        ),
+        Cause::PlainHttp | Cause::TlsRequired if failure.is_mirror => unreachable(
+            "is configured with the wrong scheme",
+            "Switch its url between http:// and https:// under registries in the machine config",
+        ),
+        Cause::PlainHttp => unreachable(
+            "uses plain HTTP",
+            "Set `plainHTTP: true` for this host under registries in the machine config, or enable TLS on the registry",
+        ),
+        Cause::TlsRequired => unreachable(
+            "requires HTTPS",
+            "Remove plainHTTP for this host under registries in the machine config",
+        ),
+        Cause::Connection => unreachable(
+            "is not reached, because the connection failed",
+            "Check that it is running at this host and port and that no firewall blocks it; behind a proxy, set machine.proxy",
+        ),
+    }
+}
+
+/// The registry itself returned 401 or 403.
+fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
     let named = list_at(pod.object, &["spec", "imagePullSecrets"]).iter().take(SECRETS_MAX);
     let named: Vec<String> = named.map(|it| word(text(it, &["name"]))).collect();
     let is_usable = |name: &&String| {
         let secret = pod.place.get(resources::SECRETS, name);
-        secret.is_some_and(|it| it["data"].get(".dockerconfigjson").is_some())
+        secret.is_some_and(|it| {
+            [".dockerconfigjson", ".dockercfg"].iter().any(|key| it["data"].get(key).is_some())
+        })
     };
     let make = |name: &str| {
         format!("`kubectl create secret docker-registry {name} -n {} …`", pod.place.name)
@@ -115,7 +277,7 @@ fn locked(pod: Pod<'_, '_>, image: &str) -> Finding {
             Reason::PullSecretMissing,
             format!("{wants}, and no imagePullSecrets are named"),
             format!(
-                "If the image's name is right, make a Secret with {} and name it in imagePullSecrets",
+                "Check the image's name: many registries also deny access to a repository that does not exist. If it is private, create a Secret with {} and name it in imagePullSecrets",
                 make("NAME")
             ),
         ),
@@ -126,7 +288,7 @@ fn locked(pod: Pod<'_, '_>, image: &str) -> Finding {
         None => Finding::new(
             Reason::PullSecretRefused,
             format!("{wants}, and takes none of Secret {}", named.join(" or ")),
-            "Check the server, the user and the password in the Secret, and the image's name",
+            "Check the image's name, the user and the password in the Secret, and that its server matches the image's host, port and path",
         ),
     }
 }

@@ -28,7 +28,6 @@ fn the_registrys_answer_says_what_is_wrong_with_an_image() {
     let refused = "docker.io: manifest library/shop:1: Connection refused (os error 111)";
     for (answer, reason, cause, next) in [
         (NO_TAG, Reason::ImageNotFound, "the registry has no image shop:1", "kubectl set image"),
-        (&format!("{NO_TAG}; {refused}"), Reason::ImageNotFound, "Connection refused", "tag"),
         (refused, Reason::RegistryUnreachable, "is not reached", "host"),
         (
             "r: tls: failed to verify certificate: expired",
@@ -52,6 +51,47 @@ fn the_registrys_answer_says_what_is_wrong_with_an_image() {
     ] {
         says(&World::with(unpulled(answer)).at("pod.a"), reason, cause, next);
     }
+}
+
+const HUB: &str = "https://registry-1.docker.io: manifest library/shop:1";
+const NO_DNS: &str = ": failed to lookup address information: Name or service not known";
+
+#[test]
+fn each_pull_failure_has_its_own_next_step() {
+    use Reason::{ImageNotFound, PullFailed, RegistryUnreachable as Unreachable};
+    let tls = |why: &str| format!(": tls: failed to verify certificate: certificate {why}");
+    for (error, reason, cause, next) in [
+        (NO_DNS, Unreachable, "DNS", "nameservers"),
+        (": timed out", Unreachable, "connection failed", "firewall"),
+        (&format!(": proxy connection failed{NO_DNS}"), Unreachable, "the proxy", "proxy.except"),
+        (&tls("signed by unknown authority"), Unreachable, "untrusted", "machine.certificates"),
+        (&tls("expired"), Unreachable, "expired", "clock"),
+        (&tls("not valid for name"), Unreachable, "another name", "subjectAltName"),
+        (": server gave HTTP response to HTTPS client", Unreachable, "plain", "plainHTTP: true"),
+        (": client sent an HTTP request to an HTTPS server", Unreachable, "requires", "Remove"),
+        (": unexpected answer: 429 Too Many Requests", PullFailed, "rate-limit", "mirror"),
+        (": unexpected answer: 503", PullFailed, "server error", "wait"),
+        (": unexpected answer: a web page", PullFailed, "unexpected response", "overridePath"),
+        (": 401: unauthorized", ImageNotFound, "has no image", "kubectl set image"),
+    ] {
+        says(&World::with(unpulled(&format!("{HUB}{error}"))).at("pod.a"), reason, cause, next);
+    }
+}
+
+#[test]
+fn mirror_without_the_image_does_not_hide_an_unreachable_registry() {
+    let (mirror, missing) = ("https://m:5000: manifest library/shop:1", " not found: unknown");
+    for (at_mirror, at_registry, reason, cause, next) in [
+        (missing, NO_DNS, Reason::RegistryUnreachable, "mirror does not have", "--offline"),
+        (missing, missing, Reason::ImageNotFound, "the registry has no image", "tag"),
+        (": timed out", missing, Reason::ImageNotFound, "a mirror failed too", "tag"),
+        (": 401: denied", NO_DNS, Reason::PullFailed, "the mirror of", "mirror's username"),
+    ] {
+        let world = World::with(unpulled(&format!("{mirror}{at_mirror}; {HUB}{at_registry}")));
+        says(&world.at("pod.a"), reason, cause, next);
+    }
+    let only_mirror = World::with(unpulled(&format!("{mirror}{missing}")));
+    says(&only_mirror.at("pod.a"), Reason::ImageNotFound, "the mirror has no image", "push");
 }
 
 #[test]
