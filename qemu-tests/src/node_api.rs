@@ -17,7 +17,7 @@ use serde_json::Value;
 mod authority;
 mod session;
 
-pub use authority::{any_server, cluster_authority};
+pub use authority::cluster_authority;
 pub use session::{Breaker, Events, Session};
 
 /// A machine under emulation that is busy booting answers in seconds.

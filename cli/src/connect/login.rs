@@ -4,14 +4,13 @@
 
 use std::io::{IsTerminal as _, Read as _};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
-use podium_qemu_tests::node_api::any_server;
+use podium_tls::Trust;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+use rustls::{ClientConfig, ConfigBuilder};
 use serde_json::{Value, json};
 
 use crate::exit::Exit;
@@ -71,9 +70,6 @@ impl Login {
 }
 
 fn trust(cluster: &Value) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let is_insecure = cluster["insecure-skip-tls-verify"] == true;
     let trusted = match pem(cluster, "certificate-authority")? {
         Some(_) if is_insecure => {
@@ -81,15 +77,11 @@ fn trust(cluster: &Value) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsCli
                 "the kubeconfig has both an authority and `insecure-skip-tls-verify`: take one out"
             )
         }
-        Some(authority) => certificates(&authority).context("the cluster's authority")?,
-        None if is_insecure => {
-            return Ok(builder.dangerous().with_custom_certificate_verifier(any_server()));
-        }
-        None => rustls_native_certs::load_native_certs().certs,
+        Some(authority) => Trust::only(authority).context("the cluster's authority")?,
+        None if is_insecure => Trust::skip_verify(),
+        None => Trust::system(),
     };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted);
-    Ok(builder.with_root_certificates(roots))
+    Ok(trusted.builder())
 }
 
 fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {

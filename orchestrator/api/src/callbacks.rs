@@ -9,6 +9,7 @@ pub(crate) mod gates;
 mod https;
 mod kept;
 mod trust;
+mod tunnel;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use crate::streams::Connection;
 
 pub use https::Https;
-pub use trust::connector;
+pub(crate) use trust::connector;
 
 /// The way to servers of others.
 pub trait Callbacks: Send + Sync {
@@ -69,6 +70,8 @@ pub struct Call {
     pub body: Bytes,
     /// Of its connection.
     pub manners: Manners,
+    /// Follow redirects to `https` URLs, repeating the same request. Only for requests without credentials.
+    pub follow_redirects: bool,
 }
 
 impl Call {

@@ -17,7 +17,6 @@ mod symptoms;
 mod telemetry;
 mod version;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -74,7 +73,6 @@ use crate::sinks::{Events, Statuses};
 use crate::streams::local::Streams;
 use crate::streams::proxy::PodStreamProxy;
 use crate::tokens::PodTokens;
-use crate::web;
 use crate::withdrawal::Progress;
 use crate::worker::{self, NodeService};
 use crate::workload;
@@ -86,8 +84,6 @@ use reporter::Said;
 const STATE: &str = "/var/lib/podium";
 /// The API's port on every node.
 const API_PORT: u16 = 6443;
-/// The public authorities and those of the config, if it has any.
-const AUTHORITIES: &str = "/run/podium/authorities.pem";
 /// DHCP on an emulated machine takes a few seconds; a cable may be plugged in much later, and then the node goes on.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 /// Between the end of the pods and the end of this process.
@@ -437,22 +433,7 @@ impl Parts {
     }
 
     fn open_images(&self) -> anyhow::Result<Images> {
-        let registries = self.config.registries.iter().map(|registry| {
-            let mirrors = registry.mirrors.iter().map(|mirror| podium_images::Mirror {
-                url: mirror.url.clone(),
-                ca: mirror.ca_pem.clone(),
-                username: mirror.credential.as_ref().map(|it| it.username.clone()),
-                password: mirror.credential.as_ref().map(|it| it.password.clone()),
-            });
-            (registry.host.clone(), podium_images::Registry { mirrors: mirrors.collect() })
-        });
-        let registries: BTreeMap<_, _> = registries.collect();
-        let mut config = podium_images::Config { registries, ..podium_images::Config::default() };
-        config.signatures = crate::images::signatures(&self.config.image_signatures);
-        if let Some(own) = &self.config.machine.certificates {
-            config.authorities = AUTHORITIES.into();
-            std::fs::write(AUTHORITIES, web::authorities(Some(own))).context(AUTHORITIES)?;
-        }
+        let config = crate::images::config(&self.config);
         let folder = Path::new(STATE).join("images");
         orders::forget_images(&folder, &self.machine_status.boot_id)
             .context("forget the images")?;

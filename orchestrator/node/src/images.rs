@@ -9,12 +9,11 @@ use podium_agent::{Agent, BoxFuture, ImageError, ImageStore, PulledImage};
 use podium_api::client::SharedClient;
 use podium_api::seams::Clock;
 use podium_images::{
-    Collector, ContainerImage, Credential, Images, Platform, PullError, Reference, Shortage,
-    SignatureRule, StoreError, Thresholds,
+    Collector, Config, ContainerImage, Images, Mirror, Platform, PullError, Reference, Registry,
+    Shortage, SignatureRule, StoreError, Thresholds, credentials_for,
 };
-use podium_init::config::ImageSignatures;
+use podium_init::config::{self, ImageSignatures, MachineConfig};
 use podium_types::Severity;
-use serde_json::Value;
 
 use crate::sinks;
 
@@ -45,7 +44,8 @@ impl ImageStore for LocalImages {
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
         Box::pin(async move {
             let reference = parse(reference)?;
-            let found = self.images.usable(&reference, &logins(credentials, &reference)).await;
+            let found =
+                self.images.usable(&reference, &credentials_for(credentials, &reference)).await;
             let failed = |error| ImageError::Failed(format!("{:#}", anyhow::Error::from(error)));
             Ok(found.map_err(failed)?.map(pulled))
         })
@@ -58,7 +58,7 @@ impl ImageStore for LocalImages {
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>> {
         Box::pin(async move {
             let reference = parse(reference)?;
-            let found = logins(credentials, &reference);
+            let found = credentials_for(credentials, &reference);
             let attempts =
                 if found.is_empty() { vec![None] } else { found.iter().map(Some).collect() };
             let mut last: Option<PullError> = None;
@@ -73,6 +73,10 @@ impl ImageStore for LocalImages {
                 match image {
                     Ok(image) => return Ok(pulled(image)),
                     Err(error) => last = Some(error),
+                }
+                let cause = last.as_ref().and_then(PullError::last_registry_error);
+                if cause.is_some_and(|cause| !cause.depends_on_credentials()) {
+                    break;
                 }
             }
             let why =
@@ -181,64 +185,28 @@ fn pulled(image: ContainerImage) -> PulledImage {
     }
 }
 
-/// The config's rules, for the images.
-pub(crate) fn signatures(rules: &[ImageSignatures]) -> Vec<SignatureRule> {
-    let rules = rules.iter().cloned();
-    rules.map(|ImageSignatures { images, keys }| SignatureRule { images, keys }).collect()
-}
-
-/// What a pod's documents have for an image's registry.
-fn logins(documents: &[String], image: &Reference) -> Vec<Credential> {
-    documents.iter().filter_map(|document| credential(document, image.host())).collect()
-}
-
-/// The entry for a registry in a `.dockerconfigjson` document: `auths.<host>`, with `username` and `password`, or both in
-/// `auth`, joined by a colon and in base64. Hosts may be written as URLs.
-fn credential(document: &str, registry: &str) -> Option<Credential> {
-    use base64::Engine as _;
-    let document: Value = serde_json::from_str(document).ok()?;
-    let entry = document.get("auths")?.as_object()?.iter().find_map(|(host, entry)| {
-        let host = host.trim_start_matches("https://").trim_start_matches("http://");
-        let host = host.split('/').next().unwrap_or_default();
-        let known = if host == "index.docker.io" { "docker.io" } else { host };
-        (known == registry).then_some(entry)
-    })?;
-    let text = |field: &str| entry.get(field).and_then(Value::as_str).map(str::to_owned);
-    if let (Some(username), Some(password)) = (text("username"), text("password")) {
-        return Some(Credential { username, password });
-    }
-    let joined = base64::engine::general_purpose::STANDARD.decode(text("auth")?).ok()?;
-    let (username, password) = std::str::from_utf8(&joined).ok()?.split_once(':')?;
-    Some(Credential { username: username.to_owned(), password: password.to_owned() })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    fn found(document: &Value, registry: &str) -> Option<(String, String)> {
-        credential(&document.to_string(), registry).map(|it| (it.username, it.password))
-    }
-
-    #[test]
-    fn credentials_are_found_by_host_however_it_is_written() {
-        let document = json!({"auths": {
-            "https://index.docker.io/v1/": {"auth": "YWRhOmFiOmM="},
-            "registry.test:5000": {"username": "bob", "password": "b"},
-        }});
-        assert_eq!(found(&document, "docker.io"), Some(("ada".to_owned(), "ab:c".to_owned())));
-        assert_eq!(
-            found(&document, "registry.test:5000"),
-            Some(("bob".to_owned(), "b".to_owned()))
-        );
-        assert_eq!(found(&document, "registry.test"), None);
-    }
-
-    #[test]
-    fn a_malformed_document_is_no_credential() {
-        for bad in ["", "{}", r#"{"auths":{"docker.io":{"auth":"!"}}}"#] {
-            assert!(credential(bad, "docker.io").is_none(), "{bad}");
-        }
+/// The image puller's settings from the machine config.
+pub(crate) fn config(machine: &MachineConfig) -> Config {
+    let mirror = |mirror: &config::Mirror| Mirror {
+        url: mirror.url.clone(),
+        ca: mirror.ca_pem.clone(),
+        username: mirror.credential.as_ref().map(|it| it.username.clone()),
+        password: mirror.credential.as_ref().map(|it| it.password.clone()),
+        skip_verify: mirror.insecure_skip_verify,
+        override_path: mirror.override_path,
+    };
+    let registry = |registry: &config::Registry| Registry {
+        mirrors: registry.mirrors.iter().map(mirror).collect(),
+        skip_fallback: registry.skip_fallback,
+        ca: registry.ca_pem.clone(),
+        skip_verify: registry.insecure_skip_verify,
+        plain_http: registry.plain_http,
+    };
+    let rule = |ImageSignatures { images, keys }| SignatureRule { images, keys };
+    Config {
+        registries: machine.registries.iter().map(|it| (it.host.clone(), registry(it))).collect(),
+        certificates: machine.machine.certificates.clone().unwrap_or_default(),
+        signatures: machine.image_signatures.iter().cloned().map(rule).collect(),
+        ..Config::default()
     }
 }

@@ -95,7 +95,7 @@ async fn fetch() -> bool {
         line.split_whitespace().rev().find_map(|it| it.strip_prefix(CONFIG_URL)?.strip_prefix('='));
     let service = metadata::of_this_machine();
     let fetch = async || {
-        let client = web::client(&web::authorities(None))?;
+        let client = web::client(web::trust(None))?;
         let text = match (url, service) {
             (Some(url), _) => Some(from_url(&client, url).await?),
             (None, Some(service)) => service.user_data(&client, metadata::ADDRESS).await?,
@@ -129,7 +129,9 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
 async fn consider(text: String) -> anyhow::Result<String> {
     let machine = config::decode(&text)?.machine;
     if let Some(url) = machine.install.and_then(|install| install.image) {
-        let client = web::client(&web::authorities(machine.certificates.as_deref()))?;
+        let proxy = machine.proxy.map(|it| podium_tls::Proxy::new(&it.url, &it.except));
+        let trust = web::trust(machine.certificates.as_deref());
+        let client = web::client_with_proxy(trust, &proxy.unwrap_or_default())?;
         let image =
             web::body(client.get(url), IMAGE_BYTES_MAX).await.context("machine.install.image")?;
         keep_image(&image.context("machine.install.image: the server has none")?)?;

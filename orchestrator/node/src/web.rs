@@ -1,33 +1,26 @@
-//! The node as a client of HTTP, for what is no image of a container.
+//! The node's HTTP client for machine configs, cloud metadata, OS images and S3.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use podium_tls::{Proxy, Trust};
 
-const PUBLIC: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// For a connection, and between two parts of an answer.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The public authorities and these, in PEM.
-pub(crate) fn authorities(own: Option<&str>) -> String {
-    format!("{}\n{}", std::fs::read_to_string(PUBLIC).unwrap_or_default(), own.unwrap_or_default())
+/// Trusts the public CAs and the PEM bundle from `machine.certificates`.
+pub(crate) fn trust(certificates: Option<&str>) -> Trust {
+    Trust::system().and(certificates.unwrap_or_default())
 }
 
-/// One that trusts these authorities, and goes by the machine's proxy.
-pub(crate) fn client(authorities: &str) -> anyhow::Result<reqwest::Client> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(
-        CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten(),
-    );
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let client = reqwest::Client::builder().tls_backend_preconfigured(tls);
+/// A client that uses the proxy of the active machine config.
+pub(crate) fn client(trust: Trust) -> anyhow::Result<reqwest::Client> {
+    client_with_proxy(trust, &Proxy::from_env())
+}
+
+/// A client with an explicit proxy, for a config that is not active yet.
+pub(crate) fn client_with_proxy(trust: Trust, proxy: &Proxy) -> anyhow::Result<reqwest::Client> {
+    let client = podium_tls::http_client(trust, proxy);
     Ok(client.connect_timeout(PATIENCE).read_timeout(PATIENCE).build()?)
 }
 

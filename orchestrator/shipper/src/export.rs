@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_tls::Trust;
 use reqwest::Url;
 use serde::Deserialize;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::ClientConfig;
 
 use crate::Shipper;
 
@@ -65,21 +65,16 @@ impl Receiver {
         Ok(Place { url, host, address })
     }
 
-    /// Trusts as the API does when it calls a webhook. Without TLS nobody is, and no authority is kept in memory.
+    /// Trusts `caBundle`, or the machine's CAs if it is empty. For an endpoint without TLS, no CA is kept in memory.
     pub(crate) fn tls(&self, shipper: &Shipper) -> Result<Arc<ClientConfig>, String> {
-        if !["https:", "tls:"].iter().any(|scheme| self.endpoint.starts_with(scheme)) {
-            let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-            let config =
-                config.with_safe_default_protocol_versions().map_err(|it| it.to_string())?;
-            return Ok(config
-                .with_root_certificates(RootCertStore::empty())
-                .with_no_client_auth()
-                .into());
-        }
-        let authorities = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
-        let manners = podium_api::callbacks::Manners::default();
-        let made =
-            podium_api::callbacks::connector(&authorities, &shipper.own_authorities, &manners);
-        Ok(Arc::clone(made.map_err(|error| error.to_string())?.config()))
+        let trust = if !["https:", "tls:"].iter().any(|scheme| self.endpoint.starts_with(scheme)) {
+            Trust::default()
+        } else if self.ca_bundle.is_empty() {
+            Trust::system().and(&shipper.own_authorities)
+        } else {
+            let bundle = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
+            Trust::only(bundle).map_err(|error| error.to_string())?
+        };
+        Ok(Arc::new(trust.client_config()))
     }
 }

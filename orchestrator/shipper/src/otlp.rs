@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use podium_telemetry::spans::Span;
+use podium_tls::Proxy;
 use podium_types::object;
 use reqwest::Client;
 use reqwest::redirect::Policy;
@@ -64,7 +65,7 @@ impl<'a> Otlp<'a> {
         let tls = ClientConfig::clone(&*self.receiver.tls(self.shipper)?);
         let client = Client::builder().tls_backend_preconfigured(tls).user_agent("podium");
         // Its headers are for nobody else.
-        let mut client = client.redirect(Policy::none());
+        let mut client = client.redirect(Policy::none()).proxy(Proxy::from_env().for_reqwest());
         if let Some(address) = place.address {
             client = client.no_proxy().resolve(&place.host, SocketAddr::new(address, 0));
         }

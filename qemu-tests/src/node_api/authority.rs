@@ -52,7 +52,7 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
 
 /// Takes any certificate from a server that holds its key.
 #[must_use]
-pub fn any_server() -> Arc<dyn ServerCertVerifier> {
+fn any_server() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Unverified(Arc::new(rustls::crypto::ring::default_provider())))
 }
 

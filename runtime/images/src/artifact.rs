@@ -118,10 +118,9 @@ impl Download {
     }
 
     async fn go_on_after(&mut self, mut error: RegistryError) -> Result<(), RegistryError> {
-        while error.is_passing() && self.retries.count > 0 {
+        while let Some(delay) = error.retry_after().and_then(|it| self.retries.next_delay(it)) {
             tracing::debug!(place = %self.place, %error, "will go on with the download");
-            tokio::time::sleep(self.retries.wait).await;
-            self.retries = Retries { count: self.retries.count - 1, wait: self.retries.wait * 2 };
+            tokio::time::sleep(delay).await;
             match fetch(&self.endpoint, &self.place, self.given).await {
                 Ok(Fetched { offset, body, .. }) => {
                     (self.arrived, self.body) = (offset, body);

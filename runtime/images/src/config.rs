@@ -1,9 +1,9 @@
 //! Where images may come from, and how large they may be.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
+use podium_tls::Proxy;
 use serde::{Deserialize, Serialize};
 
 use crate::reference::Reference;
@@ -13,9 +13,12 @@ use crate::signature::SignatureRule;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Registries with settings of their own, by host as in references (`k8s.gcr.io`, `docker.io`, `10.0.2.2:5000`).
+    /// `*` applies to every registry without an entry.
     pub registries: BTreeMap<String, Registry>,
-    /// PEM file of the certificate authorities that registries are trusted by unless they have one of their own.
-    pub authorities: PathBuf,
+    /// PEM certificates to trust in addition to the system's.
+    pub certificates: String,
+    /// The HTTP proxy; by default, the one in the environment.
+    pub proxy: Proxy,
     /// Who has to have signed which images.
     pub signatures: Vec<SignatureRule>,
     /// What an image may at most be.
@@ -38,17 +41,37 @@ pub struct Retries {
     pub wait: Duration,
 }
 
+impl Retries {
+    /// A longer `Retry-After` fails the pull, which frees its slot for other images. The pod's back-off then applies.
+    pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+    /// Uses up one retry and returns the delay before it, which is at least `retry_after`. `None` means give up.
+    pub(crate) fn next_delay(&mut self, retry_after: Duration) -> Option<Duration> {
+        let delay = self.wait.max(retry_after);
+        *self = Self { count: self.count.checked_sub(1)?, wait: self.wait.saturating_mul(2) };
+        (retry_after <= Self::RETRY_AFTER_MAX).then_some(delay)
+    }
+}
+
 /// Settings of one registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
     /// Asked in this order, before the registry itself.
     pub mirrors: Vec<Mirror>,
+    /// Use only the mirrors, never the registry itself.
+    pub skip_fallback: bool,
+    /// PEM certificates that replace the system's for the registry itself.
+    pub ca: Option<String>,
+    /// Accept any certificate from the registry itself.
+    pub skip_verify: bool,
+    /// Contact the registry itself over HTTP.
+    pub plain_http: bool,
 }
 
 /// Another place that has a registry's images, under the same repository names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
-    /// `https://host[:port][/prefix]`. Plain `http` is taken for what it says.
+    /// `http[s]://host[:port][/path]`. `/v2` is appended unless the path starts or ends with it.
     pub url: String,
     /// PEM certificates of the only authorities that this mirror is trusted by.
     pub ca: Option<String>,
@@ -56,6 +79,10 @@ pub struct Mirror {
     pub username: Option<String>,
     /// See `username`.
     pub password: Option<String>,
+    /// Accept any certificate.
+    pub skip_verify: bool,
+    /// Never append `/v2` to the URL.
+    pub override_path: bool,
 }
 
 /// Name and password for a registry.
@@ -112,7 +139,8 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             registries: BTreeMap::new(),
-            authorities: PathBuf::from("/etc/ssl/certs/ca-certificates.crt"),
+            certificates: String::new(),
+            proxy: Proxy::from_env(),
             signatures: Vec::new(),
             limits: Limits::default(),
             pinned: BTreeSet::new(),

@@ -1,26 +1,30 @@
 //! Gets an image: reference → manifest → configuration → layers, each checked against the digest that led to it before anything is
 //! done with it.
 
+mod download;
 mod layer;
 mod neighbours;
+mod remote;
+mod resolve;
+mod save;
 mod signatures;
 
-use std::sync::Arc;
-
-use futures::{TryStreamExt as _, stream};
 use thiserror::Error;
 
 use crate::config::{Config, Credential, Platform};
 use crate::leases::Leases;
 use crate::locks::Locks;
-use crate::manifest::{ACCEPT, Configuration, Descriptor, Document, Manifest};
+use crate::manifest::Descriptor;
 use crate::reference::{Digest, Reference};
-use crate::registry::{Endpoint, RegistryError, endpoints};
+use crate::registry::{Endpoint, RegistryError};
 use crate::stack::{LAYERS_MAX, Stack};
 use crate::store::{ImageRecord, NameRecord, Store, StoreError};
 use crate::unpack::UnpackError;
 
 pub use neighbours::Neighbour;
+use remote::Remote;
+use resolve::Resolved;
+pub use save::save;
 
 /// Manifests and indexes; the distribution specification asks registries to take 4 MiB.
 pub(crate) const MANIFEST_BYTES_MAX: usize = 4 << 20;
@@ -133,69 +137,60 @@ pub(crate) struct Pull<'a> {
     pub(crate) neighbours: Option<&'a [Box<dyn Neighbour>]>,
 }
 
-/// What a reference led to.
-struct Resolved {
-    /// Who had it; asked for the rest too.
-    endpoint: Arc<Endpoint>,
-    /// The digest of what the reference names itself, index or manifest.
-    digest: Digest,
-    manifest_digest: Digest,
-    manifest: Manifest,
-}
-
 impl Pull<'_> {
     /// Pulls. Content that is here already is not fetched again.
     pub(crate) async fn run(
         &self,
         credential: Option<&Credential>,
     ) -> Result<ImageRecord, PullError> {
-        let (resolved, login) = self.resolve(credential).await?;
-        let layers = &resolved.manifest.layers;
-        let documents =
-            [&resolved.digest, &resolved.manifest_digest, &resolved.manifest.config.digest];
-        let _documents = self.leases.take(documents);
-        let _downloads = self.leases.take(layers.iter().map(|layer| &layer.digest));
-        self.signed(&resolved.endpoint, &resolved.digest).await?;
-        self.note_login(&resolved.digest, login)?;
-        let here = self.store.image(&resolved.digest);
+        // A mirror serves all pods of the machine, so only an image from the registry itself is tied to the credential.
+        let login_at = |endpoint: &Endpoint| credential.filter(|_| !endpoint.is_mirror());
+        let is_cached =
+            |endpoint: &Endpoint, image: &Digest| self.has_for(image, login_at(endpoint));
+        let mut remote = Remote::new(self.config, self.reference, credential)?;
+        let root = remote.root(&is_cached).await?;
+        let _image = self.leases.take([&root.digest]);
+        self.signed(&remote, &root.endpoint, &root.digest).await?;
+        let here = self.store.image(&root.digest);
         let _here = self.leases.take(here.iter().flat_map(|record| &record.diff_ids));
-        if let Some(record) = here.filter(|record| record.manifest == resolved.manifest_digest)
-            && self.has_whole(&record.diff_ids).await?
-        {
-            self.name(&record)?;
-            return Ok(record);
+        let here = match here {
+            Some(record) if self.has_whole(&record.diff_ids).await? => Some(record),
+            Some(_) | None => None,
+        };
+        if let Some(record) = here.as_ref().filter(|_| is_cached(&root.endpoint, &root.digest)) {
+            self.name(record)?;
+            return Ok(record.clone());
         }
-        let configuration = self.configuration(&resolved).await?;
+        let resolved = remote.resolve(&root, self.platform).await?;
+        self.note_login(&root.digest, login_at(&root.endpoint))?;
+        match here {
+            Some(record) => self.name(&record).map(|()| record),
+            None => self.store_image(&remote, root.digest, resolved).await,
+        }
+    }
+
+    /// Fetches the missing layers, then records and names the image.
+    async fn store_image(
+        &self,
+        remote: &Remote<'_>,
+        digest: Digest,
+        resolved: Resolved,
+    ) -> Result<ImageRecord, PullError> {
+        let (layers, configuration) = (&resolved.manifest.layers, resolved.configuration);
+        let _downloads = self.leases.take(layers.iter().map(|layer| &layer.digest));
         let diff_ids = configuration.rootfs.diff_ids;
         self.check(layers, &diff_ids)?;
         let stack = Stack::new(self.store, &diff_ids);
         let _layers = self.leases.take(stack.ids());
-        let unpacked = tokio::sync::watch::Sender::new(0);
-        stream::iter((0..layers.len()).map(Ok))
-            .try_for_each_concurrent(self.config.parallel_layers.max(1), |index| {
-                let (layer, diff_id) = (&layers[index], &diff_ids[index]);
-                let (endpoint, stack, unpacked) = (&resolved.endpoint, &stack, &unpacked);
-                async move {
-                    let file = self.fetch_layer(endpoint, layer, stack, index).await?;
-                    // Layers download in parallel, but unpack in order.
-                    let _ = unpacked.subscribe().wait_for(|count| *count == index).await;
-                    if let Some(file) = file {
-                        let actual = self.unpack_layer(file, layer, stack, index).await?;
-                        self.verify("layer content (diff id)", diff_id, &actual)?;
-                    }
-                    unpacked.send_replace(index + 1);
-                    Ok::<(), PullError>(())
-                }
-            })
-            .await?;
+        self.layers(remote, layers, &diff_ids, &stack).await?;
         let diff_ids =
             blocking(move || stack.finish()).await.map_err(|source| self.disk(source))?;
         let record = ImageRecord {
-            digest: resolved.digest,
+            digest,
             manifest: resolved.manifest_digest,
             config: resolved.manifest.config.digest.clone(),
-            size_bytes: resolved.manifest.config.size
-                + layers.iter().map(|layer| layer.size).sum::<u64>(),
+            size_bytes: (layers.iter().map(|layer| layer.size))
+                .fold(resolved.manifest.config.size, u64::saturating_add),
             diff_ids,
             defaults: configuration.config.unwrap_or_default(),
         };
@@ -233,115 +228,6 @@ impl Pull<'_> {
         self.store.put_name(&name).map_err(|source| self.disk(source))
     }
 
-    /// Asks one place after the other. Gives the credential back if it was needed: a mirror serves all pods of the machine.
-    async fn resolve<'c>(
-        &self,
-        credential: Option<&'c Credential>,
-    ) -> Result<(Resolved, Option<&'c Credential>), PullError> {
-        let failed = |places| PullError::Registry { reference: self.reference.to_string(), places };
-        let endpoints = endpoints(self.config, self.reference, credential)
-            .map_err(|error| failed(vec![error]))?;
-        let mut places = Vec::new();
-        for (count, endpoint) in (1..).zip(&endpoints) {
-            let login = credential.filter(|_| count == endpoints.len());
-            match self.resolve_at(endpoint, login).await {
-                Ok(resolved) => return Ok((resolved, login)),
-                Err(PullError::Registry { places: more, .. }) => places.extend(more),
-                // A place that answers with something wrong is not made right by another one.
-                Err(error) => return Err(error),
-            }
-        }
-        Err(failed(places))
-    }
-
-    async fn resolve_at(
-        &self,
-        endpoint: &Arc<Endpoint>,
-        login: Option<&Credential>,
-    ) -> Result<Resolved, PullError> {
-        let is_known = self.reference.digest().is_some_and(|digest| self.has_for(digest, login));
-        let bytes = self.fetch_manifest(endpoint, self.reference.selector(), is_known).await?;
-        let digest = Digest::of(&bytes);
-        if let Some(expected) = self.reference.digest() {
-            self.verify("manifest", expected, &digest)?;
-        }
-        let (manifest_digest, manifest) = match self.document(&bytes)? {
-            Document::Manifest(manifest) => (digest.clone(), manifest),
-            Document::Index(index) => {
-                let Some(chosen) = index.candidates(self.platform).first().copied() else {
-                    let (reference, platform) = (self.reference.to_string(), self.platform.clone());
-                    return Err(PullError::Platform {
-                        reference,
-                        platform,
-                        available: index.platforms(),
-                    });
-                };
-                self.keep(&digest, &bytes)?;
-                let is_known = self.has_for(&digest, login);
-                let bytes = self.fetch_manifest(endpoint, chosen.as_str(), is_known).await?;
-                self.verify("manifest", chosen, &Digest::of(&bytes))?;
-                match self.document(&bytes)? {
-                    Document::Manifest(manifest) => {
-                        self.keep(chosen, &bytes)?;
-                        (chosen.clone(), manifest)
-                    }
-                    Document::Index(_) => {
-                        return Err(self.invalid("an index leads to another index"));
-                    }
-                }
-            }
-        };
-        self.keep(&digest, &bytes)?;
-        Ok(Resolved { endpoint: Arc::clone(endpoint), digest, manifest_digest, manifest })
-    }
-
-    /// A manifest; from the store only if it is of an image that who asks may use already. To know a private image's digest is not enough.
-    async fn fetch_manifest(
-        &self,
-        endpoint: &Endpoint,
-        selector: &str,
-        is_known: bool,
-    ) -> Result<Vec<u8>, PullError> {
-        let digest = selector.parse().ok().filter(|_| is_known);
-        if let Some(bytes) = digest.and_then(|digest| self.store.blob(&digest)) {
-            return Ok(bytes);
-        }
-        let fetch =
-            || endpoint.manifest(self.reference.repository(), selector, ACCEPT, MANIFEST_BYTES_MAX);
-        Ok(self.patiently(fetch).await?.to_vec())
-    }
-
-    async fn configuration(&self, resolved: &Resolved) -> Result<Configuration, PullError> {
-        let expected = &resolved.manifest.config.digest;
-        // Never from the store, where it may be that of a private image.
-        let repository = self.reference.repository();
-        let fetch =
-            || resolved.endpoint.blob(repository, expected.as_str(), CONFIGURATION_BYTES_MAX);
-        let bytes = self.patiently(fetch).await?;
-        self.verify("config", expected, &Digest::of(&bytes))?;
-        Configuration::read(&bytes)
-            .map_err(|error| self.invalid(format!("its configuration cannot be read: {error}")))
-    }
-
-    /// Tries again while the reason is one that may pass.
-    async fn patiently<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, PullError>
-    where
-        F: Future<Output = Result<T, RegistryError>>,
-    {
-        let mut wait = self.config.retries.wait;
-        for _ in 0..self.config.retries.count {
-            match attempt().await {
-                Err(error) if error.is_passing() => {
-                    tracing::debug!(reference = %self.reference, %error, "will ask again");
-                    tokio::time::sleep(wait).await;
-                    wait *= 2;
-                }
-                result => return result.map_err(|error| self.registry(error)),
-            }
-        }
-        attempt().await.map_err(|error| self.registry(error))
-    }
-
     fn check(&self, layers: &[Descriptor], diff_ids: &[Digest]) -> Result<(), PullError> {
         if layers.len() != diff_ids.len() {
             let (layers, ids) = (layers.len(), diff_ids.len());
@@ -367,33 +253,8 @@ impl Pull<'_> {
         Ok(())
     }
 
-    fn document(&self, bytes: &[u8]) -> Result<Document, PullError> {
-        Document::read(bytes).map_err(|reason| self.invalid(format!("manifest: {reason}")))
-    }
-
-    fn keep(&self, digest: &Digest, bytes: &[u8]) -> Result<(), PullError> {
-        self.store.put_blob(digest, bytes).map_err(|source| self.disk(source))
-    }
-
-    fn verify(
-        &self,
-        what: &'static str,
-        expected: &Digest,
-        actual: &Digest,
-    ) -> Result<(), PullError> {
-        if expected == actual {
-            return Ok(());
-        }
-        let (expected, actual) = (expected.clone(), actual.clone());
-        Err(PullError::Digest { reference: self.reference.to_string(), what, expected, actual })
-    }
-
     fn invalid(&self, reason: impl Into<String>) -> PullError {
         PullError::Invalid { reference: self.reference.to_string(), reason: reason.into() }
-    }
-
-    fn registry(&self, error: RegistryError) -> PullError {
-        PullError::Registry { reference: self.reference.to_string(), places: vec![error] }
     }
 
     fn disk(&self, source: StoreError) -> PullError {

@@ -1,74 +1,58 @@
-//! A registry's pull side (OCI distribution specification): manifests and blobs by HTTPS, anonymous, with a token, or with basic
-//! authentication.
+//! The registry client: the pull side of the OCI distribution specification, with basic and token authentication.
 //!
-//! Written on reqwest: of the ready-made client, little would remain once mirrors have certificate authorities of their own, broken
-//! downloads are taken up again, and errors name what failed at which place.
+//! This file turns the configuration into the list of endpoints for a reference, as containerd does with `hosts.toml`.
 
 mod auth;
 mod endpoint;
 mod error;
-mod tls;
+mod keyring;
+mod transport;
 
 pub(crate) use endpoint::{Endpoint, Fetched};
 pub use error::RegistryError;
+pub use keyring::credentials_for;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::config::{Config, Credential, Mirror};
 use crate::reference::Reference;
 
-/// A registry that does not answer a connection in this time is down.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// A registry that sends nothing for this long has hung. Slow links still send something.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The places to ask for a reference's content, in order: its registry's mirrors, then the registry itself with the caller's
-/// credential.
+/// The endpoints for a reference, in order: its registry's mirrors, then the registry itself with the caller's credential.
 pub(crate) fn endpoints(
     config: &Config,
     reference: &Reference,
     credential: Option<&Credential>,
 ) -> Result<Vec<Arc<Endpoint>>, RegistryError> {
-    let mirrors = config
-        .registries
-        .get(reference.host())
-        .map(|registry| registry.mirrors.as_slice())
-        .unwrap_or_default();
-    let mut endpoints = Vec::with_capacity(mirrors.len() + 1);
-    for mirror in mirrors {
-        endpoints.push(Arc::new(through(config, Some(mirror), &mirror.url)?));
+    let host = reference.host();
+    let registry = config.registries.get(host).or_else(|| config.registries.get("*"));
+    let registry = registry.cloned().unwrap_or_default();
+    let mut endpoints = Vec::new();
+    for mirror in &registry.mirrors {
+        endpoints.push(Arc::new(Endpoint::new(config, mirror, Some(host))?));
     }
-    let host = match reference.host() {
-        "docker.io" => "registry-1.docker.io",
-        host => host,
-    };
-    let url = format!("https://{host}");
-    let tls = tls::config(None, &config.authorities)
-        .map_err(|reason| RegistryError::Configuration { place: url.clone(), reason })?;
-    endpoints.push(Arc::new(Endpoint::new(&url, tls, credential.cloned())?));
+    if !registry.skip_fallback || endpoints.is_empty() {
+        let scheme = if registry.plain_http { "http" } else { "https" };
+        let host = if host == "docker.io" { "registry-1.docker.io" } else { host };
+        let upstream = Mirror {
+            url: format!("{scheme}://{host}"),
+            ca: registry.ca,
+            username: credential.map(|it| it.username.clone()),
+            password: credential.map(|it| it.password.clone()),
+            skip_verify: registry.skip_verify,
+            override_path: false,
+        };
+        endpoints.push(Arc::new(Endpoint::new(config, &upstream, None)?));
+    }
     Ok(endpoints)
 }
 
-/// The place of a single file, by its address. What is below a mirror is trusted, and asked for, as the mirror is.
+/// The endpoint for a single file. A URL below a mirror's uses that mirror's TLS settings and credentials.
 pub(crate) fn file(config: &Config, url: &str) -> Result<Arc<Endpoint>, RegistryError> {
     let is_below = |mirror: &&Mirror| {
         let rest = url.strip_prefix(mirror.url.trim_end_matches('/'));
         rest.is_some_and(|rest| rest.starts_with('/'))
     };
     let mirror = config.registries.values().flat_map(|registry| &registry.mirrors).find(is_below);
-    through(config, mirror, url).map(Arc::new)
-}
-
-/// What is at an address, with a mirror's authority and credential, if it is one's.
-fn through(config: &Config, mirror: Option<&Mirror>, url: &str) -> Result<Endpoint, RegistryError> {
-    let credential = mirror.and_then(|mirror| {
-        let (username, password) = (mirror.username.clone()?, mirror.password.clone());
-        Some(Credential { username, password: password.unwrap_or_default() })
-    });
-    let authority = mirror.and_then(|mirror| mirror.ca.as_deref());
-    let tls = tls::config(authority, &config.authorities)
-        .map_err(|reason| RegistryError::Configuration { place: url.to_owned(), reason })?;
-    Endpoint::new(url, tls, credential)
+    let server = Mirror { url: url.to_owned(), ..mirror.cloned().unwrap_or_default() };
+    Endpoint::new(config, &server, None).map(Arc::new)
 }

@@ -2,7 +2,7 @@
 //! name is whole.
 //!
 //! ```text
-//! blobs/sha256/<digest>     manifests, as the registry sent them
+//! blobs/sha256/<digest>     manifests that older versions cached; unused, and collected with their image
 //! layers/<id>/              unpacked layers, by diff ID or chain ID (see `stack`)
 //! packed/<digest>           layers as they came, for other machines; not synced, and gone with any collection
 //! implied/<diff id>         written only by older releases (see `Store::has_implied_parents`)
@@ -181,17 +181,6 @@ impl Store {
     pub(crate) fn lower_directories(&self, ids: &[Digest]) -> Vec<PathBuf> {
         let mut seen = BTreeSet::new();
         ids.iter().rev().filter(|id| seen.insert(*id)).map(|id| self.layer(id)).collect()
-    }
-
-    pub(crate) fn put_blob(&self, digest: &Digest, bytes: &[u8]) -> Result<(), StoreError> {
-        let path = self.root.join("blobs/sha256").join(digest.hex());
-        if path.exists() { Ok(()) } else { self.put(&path, bytes) }
-    }
-
-    /// A blob by digest, unless it is missing or damaged.
-    pub(crate) fn blob(&self, digest: &Digest) -> Option<Vec<u8>> {
-        let bytes = fs::read(self.root.join("blobs/sha256").join(digest.hex())).ok()?;
-        (Digest::of(&bytes) == *digest).then_some(bytes)
     }
 
     pub(crate) fn put_image(&self, record: &ImageRecord) -> Result<(), StoreError> {

@@ -1,12 +1,12 @@
 //! Where backups lie, and their key, as the command line says them.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Args;
 use podium_backup::archive::Archive;
 use podium_backup::{Bucket, Key, Shelf};
+use podium_tls::{Proxy, Trust};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
 use crate::exit::Exit;
@@ -77,20 +77,10 @@ impl Source {
             std::env::var(name).map_err(|_| Exit::Usage.because(format!("a bucket needs ${name}")))
         };
         let access = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
-        let bucket = Bucket::new(client()?, &at, access, &key)?;
+        let client = podium_tls::http_client(Trust::system(), &Proxy::from_env()).build()?;
+        let bucket = Bucket::new(client, &at, access, &key)?;
         Ok((key, Box::new(bucket)))
     }
-}
-
-/// One that trusts whom this computer trusts.
-fn client() -> anyhow::Result<reqwest::Client> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?;
-    let tls = tls.with_root_certificates(roots).with_no_client_auth();
-    Ok(reqwest::Client::builder().tls_backend_preconfigured(tls).build()?)
 }
 
 /// With a thread of its own, so that what comes from a bucket is taken while the cluster is spoken to.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http::Uri;
 use podium_store::{Record, StoreHandle};
+use podium_tls::Url;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
@@ -51,6 +52,7 @@ impl Address {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Door {
     Host { host: String, port: u16 },
+    Proxied(Url),
     Pod { namespace: String, name: String, address: String, port: u16 },
 }
 

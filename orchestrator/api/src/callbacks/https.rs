@@ -5,8 +5,12 @@
 //! ```
 //!
 //! A pod is reached through its node ([`PodStreams::reach`]), so from every voter, and whatever slices say it is nothing but a pod of
-//! the Service's namespace. A redirection is an answer like any other that is no success.
+//! the Service's namespace. A redirect is an error unless the call asks to follow it.
+//!
+//! A URL is reached through `machine.proxy`. If that fails, it is dialled directly: an internal webhook or OIDC provider that is
+//! missing from `except` must not lock users out of the cluster.
 
+use std::borrow::Cow;
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,14 +18,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use http::header::{ACCEPT, CONTENT_TYPE, HOST, USER_AGENT};
+use http::header::{ACCEPT, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
 use http::{HeaderValue, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use podium_store::StoreHandle;
+use podium_tls::{Proxy, Url};
 use podium_types::object::str_at;
-use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
@@ -29,7 +33,9 @@ use super::answers::Answers;
 use super::doors::{Address, Door, Doors};
 use super::gates::Gates;
 use super::kept::{Kept, Line};
-use super::{Call, CallError, Callbacks, Callee, Manners, Patience, trust, unreachable};
+use super::{
+    Call, CallError, Callbacks, Callee, Manners, Patience, Place, trust, tunnel, unreachable,
+};
 use crate::streams::{Connection, PodStreams};
 
 /// Calls under way to one server; more wait for their turn. One that answers in 50 ms takes more than a store commits.
@@ -40,6 +46,10 @@ const LINES_OF_NODE: usize = 128;
 const OPENINGS_OF_NODE: usize = 8;
 /// When the next pod is tried beside one that has not answered: its machine may be dead, and not known to be.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// When a direct connection is tried beside a proxy that has not responded; well within the 5 s of an OIDC request.
+const PROXY_HEAD_START: Duration = Duration::from_secs(2);
+/// The limit of Go's HTTP client.
+const REDIRECTS_MAX: usize = 10;
 /// How many pods of a Service are tried for one call.
 const MOST_TRIED: usize = 8;
 
@@ -49,6 +59,7 @@ pub struct Https {
     streams: OnceLock<Arc<dyn PodStreams>>,
     /// In PEM.
     own_authorities: String,
+    proxy: Proxy,
     kept: Kept,
     answers: Answers,
     calls: Gates<CALLS_OF_SERVER>,
@@ -63,6 +74,11 @@ struct Opened {
     place: Option<OwnedSemaphorePermit>,
 }
 
+enum Reply {
+    Body(Bytes),
+    Redirect(Url),
+}
+
 impl Https {
     /// One that finds Services in this store. It reaches none of them before [`Https::reach_pods_by`].
     #[must_use]
@@ -71,6 +87,7 @@ impl Https {
             doors: Doors::new(store),
             streams: OnceLock::new(),
             own_authorities: String::new(),
+            proxy: Proxy::from_env(),
             kept: Kept::default(),
             answers: Answers::default(),
             calls: Gates::default(),
@@ -85,6 +102,12 @@ impl Https {
         Self { own_authorities, ..self }
     }
 
+    /// Uses this proxy instead of the one in the environment.
+    #[must_use]
+    pub fn with_proxy(self, proxy: Proxy) -> Self {
+        Self { proxy, ..self }
+    }
+
     /// Says how pods are reached, once: what does that is made later than the pipeline, which it needs.
     pub fn reach_pods_by(&self, streams: Arc<dyn PodStreams>) {
         let _ = self.streams.set(streams);
@@ -96,9 +119,34 @@ impl Https {
         call: &Call,
         most_bytes: usize,
     ) -> Result<Bytes, CallError> {
+        let mut callee = Cow::Borrowed(callee);
+        for _ in 0..=REDIRECTS_MAX {
+            match self.exchange_once(&callee, call, most_bytes).await? {
+                Reply::Body(body) => return Ok(body),
+                Reply::Redirect(url) => callee.to_mut().place = Place::Url(url.into()),
+            }
+        }
+        Err(unreachable(format!("stopped after {REDIRECTS_MAX} redirects")))
+    }
+
+    /// The routes to a server, in the order to try them.
+    fn routes(&self, place: &Place, address: &Address) -> Result<Vec<Door>, CallError> {
+        let mut doors = self.doors.of(place, address)?;
+        if let Some(url) = join_url(place, "/").filter(|url| self.proxy.intercept(url).is_some()) {
+            doors.insert(0, Door::Proxied(url));
+        }
+        Ok(doors)
+    }
+
+    async fn exchange_once(
+        &self,
+        callee: &Callee,
+        call: &Call,
+        most_bytes: usize,
+    ) -> Result<Reply, CallError> {
         let address = Address::of(&callee.place)?;
         let _turn = self.calls.enter(&address.authority).await;
-        let doors = self.doors.of(&callee.place, &address)?;
+        let doors = self.routes(&callee.place, &address)?;
         let server = Kept::server(&address, callee, &call.manners);
         let mut answered = None;
         if let Some(mut line) = self.kept.take(&server, &doors) {
@@ -114,12 +162,19 @@ impl Https {
                 (line, response)
             }
         };
+        if call.follow_redirects
+            && response.status().is_redirection()
+            && let Some(location) = response.headers().get(LOCATION).and_then(|it| it.to_str().ok())
+            && let Some(url) = join_url(&callee.place, location)
+        {
+            return Ok(Reply::Redirect(url));
+        }
         if !response.status().is_success() {
             return Err(CallError::Refused(response.status().as_u16()));
         }
         let body = self.answers.read(response.into_body(), most_bytes).await?;
         self.kept.keep(server, line);
-        Ok(body)
+        Ok(Reply::Body(body))
     }
 
     /// The first of these doors that opens. What is `counted` takes one of the places of its node.
@@ -141,7 +196,9 @@ impl Https {
         };
         let (mut tried, mut attempts) = (0, FuturesUnordered::new());
         let doors = &doors[..doors.len().min(MOST_TRIED)];
-        let mut failure = unreachable("nobody is there");
+        let is_proxied = matches!(doors.first(), Some(Door::Proxied(_)));
+        let head_start = if is_proxied { PROXY_HEAD_START } else { HEAD_START };
+        let mut failure = None;
         loop {
             if let Some(door) = doors.get(tried) {
                 attempts.push(attempt(door.clone()));
@@ -150,10 +207,10 @@ impl Https {
             tokio::select! {
                 ended = attempts.next() => match ended {
                     Some(Ok(opened)) => return Ok(opened),
-                    Some(Err(error)) => failure = error,
-                    None => return Err(failure),
+                    Some(Err(error)) => failure = Some(combine(failure.filter(|_| is_proxied), error)),
+                    None => return Err(failure.unwrap_or_else(|| unreachable("no endpoints"))),
                 },
-                () = sleep(HEAD_START), if tried < doors.len() => {}
+                () = sleep(head_start), if tried < doors.len() => {}
             }
         }
     }
@@ -164,12 +221,12 @@ impl Https {
         counted: bool,
     ) -> Result<(Connection, Option<OwnedSemaphorePermit>), CallError> {
         match door {
-            Door::Host { host, port } => {
-                let stream = TcpStream::connect((host.as_str(), *port)).await;
-                let stream = stream.map_err(|error| unreachable(format!("{host}: {error}")))?;
-                stream.set_nodelay(true).map_err(unreachable)?;
-                let (reader, writer) = stream.into_split();
-                Ok((Connection { reader: Box::pin(reader), writer: Box::pin(writer) }, None))
+            Door::Host { host, port } => Ok((tunnel::direct(host, *port).await?, None)),
+            Door::Proxied(url) => {
+                match tunnel::through_proxy(&self.proxy, &self.own_authorities, url).await {
+                    Err(CallError::Unreachable(why)) => Err(unreachable(format!("proxy: {why}"))),
+                    connection => Ok((connection?, None)),
+                }
             }
             Door::Pod { namespace, name, address, port } => {
                 let streams = self.streams.get();
@@ -214,7 +271,7 @@ impl Callbacks for Https {
         time: Duration,
     ) -> BoxFuture<'a, Result<Connection, CallError>> {
         let found = Address::of(&callee.place)
-            .and_then(|address| Ok((self.doors.of(&callee.place, &address)?, address)));
+            .and_then(|address| Ok((self.routes(&callee.place, &address)?, address)));
         let (doors, address) = match found {
             Ok(found) => found,
             Err(error) => return Box::pin(ready(Err(error))),
@@ -223,6 +280,21 @@ impl Callbacks for Https {
             let opened = timeout(time, self.open(&address, &doors, callee, (manners, false))).await;
             Ok(opened.map_err(|_| CallError::TooSlow(time))??.connection)
         })
+    }
+}
+
+/// Resolves a reference against the server's URL; `None` for a Service.
+fn join_url(place: &Place, reference: &str) -> Option<Url> {
+    let Place::Url(url) = place else { return None };
+    Url::parse(url).ok()?.join(reference).ok()
+}
+
+fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
+    match (earlier, later) {
+        (Some(CallError::Unreachable(earlier)), CallError::Unreachable(later)) => {
+            unreachable(format!("{earlier}; {later}"))
+        }
+        (_, later) => later,
     }
 }
 

@@ -139,7 +139,8 @@ impl Source {
     async fn get(&self, callbacks: &dyn Callbacks, url: &str) -> Result<Value, String> {
         let authorities = self.authorities.clone().into_bytes();
         let callee = Callee { place: Place::Url(url.to_owned()), authorities };
-        let text = callbacks.send(&callee, Call::default(), PATIENCE).await;
+        let call = Call { follow_redirects: true, ..Call::default() };
+        let text = callbacks.send(&callee, call, PATIENCE).await;
         let text = text.map_err(|error| format!("{url}: {error}"))?;
         serde_json::from_slice(&text).map_err(|error| format!("{url}: {error}"))
     }

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use podium_api::callbacks::{CallError, Callee, Manners, Patience, Place};
-use tokio::net::TcpStream;
+use podium_api::callbacks::{
+    Call, CallError, Callbacks as _, Callee, Https, Manners, Patience, Place,
+};
+use podium_tls::Proxy;
+use tokio::io::{AsyncBufReadExt as _, BufReader, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::webhook::{Answer, Webhook};
@@ -146,5 +150,65 @@ async fn a_service_is_called_in_a_ready_pod_that_answers() {
     assert_fails(post(&server, &callee).await, "no endpoints available for service \"hook\"");
     server.call("DELETE", "/api/v1/namespaces/default/services/hook", &[], "").await;
     assert_fails(post(&server, &callee).await, "service \"hook\" not found");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redirects_are_followed_on_request_and_only_to_https() {
+    let (server, keys) = (server().await, Webhook::start(|_: &Value| json!(7)).await);
+    for (scheme, follow_redirects, expected) in [
+        ("https", true, Ok("7".into())),
+        ("https", false, Err(CallError::Refused(302))),
+        (
+            "http",
+            true,
+            Err(CallError::Unreachable("'https' is the only allowed URL scheme".into())),
+        ),
+    ] {
+        let target = format!("{scheme}://127.0.0.1:{}/keys", keys.port);
+        let moved = Webhook::start(move |_: &Value| Answer::Redirect(target.clone())).await;
+        let mut callee = Callee::of(&moved.client_config());
+        callee.authorities.extend(keys.authority.bytes());
+        let call = Call { follow_redirects, ..Call::default() };
+        let callbacks = &server.pipeline.outside().callbacks;
+        assert_eq!(callbacks.send(&callee, call, PATIENCE).await, expected);
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn url_is_reached_through_the_proxy_and_directly_if_the_proxy_denies_it() {
+    // Linux connects this address to loopback, but unlike 127.0.0.1 it is not exempt from the proxy.
+    const HOST: &str = "0.0.0.0";
+    let own = rcgen::generate_simple_self_signed([HOST.to_owned()]).expect("a certificate");
+    let start = |name: u8| {
+        Webhook::showing(&own.cert, &own.signing_key, own.cert.pem(), move |_: &Value| json!(name))
+    };
+    let (server, proxied, direct) = (server().await, start(1).await, start(2).await);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let (address, target) =
+        (listener.local_addr().expect("bound"), format!("{HOST}:{}", direct.port));
+    let place = Place::Url(format!("https://{target}/"));
+    let callee = Callee { place, authorities: own.cert.pem().into() };
+    let upstream = ("127.0.0.1", proxied.port);
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (mut client, mut head) = (BufReader::new(client), String::new());
+            while client.read_line(&mut head).await.expect("a line") > 2 {}
+            let is_allowed =
+                head.starts_with(&format!("CONNECT {target} ")) && head.contains("Basic YTpi");
+            let response = format!("HTTP/1.1 {} -\r\n\r\n", if is_allowed { 200 } else { 407 });
+            tokio::io::copy(&mut response.as_bytes(), &mut client).await.expect("sent");
+            if is_allowed {
+                let mut upstream = TcpStream::connect(upstream).await.expect("connected");
+                tokio::spawn(async move { copy_bidirectional(&mut client, &mut upstream).await });
+            }
+        }
+    });
+    for (login, except, expected) in [("a:b", "", "1"), ("a:wrong", "", "2"), ("a:b", HOST, "2")] {
+        let proxy = Proxy::new(&format!("http://{login}@{address}"), &[except.to_owned()]);
+        let https = Https::new(Arc::clone(server.pipeline.store())).with_proxy(proxy);
+        assert_eq!(https.send(&callee, Call::default(), PATIENCE).await, Ok(expected.into()));
+    }
     server.stop().await;
 }

@@ -28,6 +28,8 @@ pub enum Answer {
     Json(Value),
     /// A status and a body.
     Raw(u16, &'static str),
+    /// A 302 to this URL.
+    Redirect(String),
     /// So many bytes, without saying so before.
     Flood(usize),
     /// Nothing until [`Webhook::release`], then this.
@@ -185,7 +187,12 @@ async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> hyper::Resul
     let answer = (shared.answer)(&body);
     shared.asked.send_modify(|asked| asked.push(body));
     let whole = |text: String| stream::iter([Bytes::from(text)]).boxed();
+    let mut response = Response::builder();
     let (status, parts) = match answer {
+        Answer::Redirect(url) => {
+            response = response.header("location", url);
+            (302, whole(String::new()))
+        }
         Answer::Json(body) => (200, whole(body.to_string())),
         Answer::Raw(status, text) => (status, whole(text.to_owned())),
         Answer::Held(body) => {
@@ -205,5 +212,5 @@ async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> hyper::Resul
         }
     };
     let body = StreamBody::new(parts.map(|part| Ok(Frame::data(part))).boxed());
-    Ok(Response::builder().status(status).body(body).expect("an answer"))
+    Ok(response.status(status).body(body).expect("an answer"))
 }

@@ -196,8 +196,8 @@ impl Backups {
             text.with_context(|| format!("kube-system has no Secret {name} with {field}"))
         };
         let access = (field("AWS_ACCESS_KEY_ID")?, field("AWS_SECRET_ACCESS_KEY")?);
-        let own = String::from_utf8(STANDARD.decode(&at.ca_bundle)?)?;
-        let client = web::client(&(web::authorities(self.authorities.as_deref()) + "\n" + &own))?;
+        let trust = web::trust(self.authorities.as_deref()).and(STANDARD.decode(&at.ca_bundle)?);
+        let client = web::client(trust)?;
         let bucket = Bucket::new(client, at, access, &key)?;
         Ok((key, bucket))
     }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
-use podium_init::config::{MachineConfig, Proxy};
+use podium_init::config::{MachineConfig, Mirror, Proxy};
 use podium_init::protocol::NetworkStatus;
+use podium_tls::Trust;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
@@ -31,8 +32,7 @@ pub(super) async fn lacks(
     looks.extend(config.machine.proxy.as_ref().map(|it| ("proxy".to_owned(), proxy(it).boxed())));
     for mirror in config.registries.iter().flat_map(|registry| &registry.mirrors) {
         let own = config.machine.certificates.as_deref();
-        let trusted = mirror.ca_pem.clone().unwrap_or_else(|| web::authorities(own));
-        looks.push((format!("mirror {}", mirror.url), registry(&mirror.url, trusted).boxed()));
+        looks.push((format!("mirror {}", mirror.url), registry(mirror, own).boxed()));
     }
     let looks = looks.into_iter().map(|(name, look)| async {
         let seen = timeout(PATIENCE, look).await.context("it does not answer").flatten();
@@ -75,8 +75,13 @@ async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
 }
 
 /// Any answer will do: most want to know who asks.
-async fn registry(url: &str, trusted: String) -> anyhow::Result<()> {
-    web::client(&trusted)?.get(format!("{}/v2/", url.trim_end_matches('/'))).send().await?;
+async fn registry(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result<()> {
+    let trust = match &mirror.ca_pem {
+        _ if mirror.insecure_skip_verify => Trust::skip_verify(),
+        Some(ca) => Trust::only(ca)?,
+        None => web::trust(certificates),
+    };
+    web::client(trust)?.get(format!("{}/v2/", mirror.url.trim_end_matches('/'))).send().await?;
     Ok(())
 }
 

@@ -131,7 +131,7 @@ mod tests {
                 stream.write_all(answer.as_bytes()).await.expect("an answer");
             }
         });
-        let client = web::client("").expect("a client");
+        let client = web::client(web::trust(None)).expect("a client");
         let [amazon, _, google, azure, oracle, _, hetzner, _] = SERVICES;
         let given = Some(Some("a: b".to_owned()));
         for (service, expected) in [

@@ -1,37 +1,44 @@
-//! Gets one layer: download with checking and taking up again, then unpacking into its final place.
+//! The layers of one pull: downloaded in parallel, from other nodes or the registry, and unpacked in order.
 
 use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
 
-use futures::StreamExt as _;
-use sha2::{Digest as _, Sha256};
-use tokio::io::AsyncWriteExt as _;
+use futures::{TryStreamExt as _, stream};
 
+use super::remote::Remote;
 use super::{Pull, PullError, blocking, neighbours};
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
-use crate::registry::{Endpoint, RegistryError};
 use crate::stack::{Stack, Unusable};
 use crate::store::StoreError;
 
-/// How an attempt at a download ended otherwise than well.
-enum Broken {
-    /// The registry's fault; what has arrived stays.
-    Registry(RegistryError),
-    Disk(StoreError),
-    /// All has arrived, and it is something else.
-    Content {
-        actual: Digest,
-    },
-    TooLong,
-}
-
 impl Pull<'_> {
-    /// Downloads a layer unless it is stored. The lock is released before waiting for lower layers, or two pulls could deadlock.
-    pub(super) async fn fetch_layer(
+    /// Ensures that every layer is unpacked. `layers` and `diff_ids` have the same length.
+    pub(super) async fn layers(
         &self,
-        endpoint: &Endpoint,
+        remote: &Remote<'_>,
+        layers: &[Descriptor],
+        diff_ids: &[Digest],
+        stack: &Stack,
+    ) -> Result<(), PullError> {
+        let unpacked = &tokio::sync::watch::Sender::new(0);
+        stream::iter((0..layers.len()).map(Ok))
+            .try_for_each_concurrent(self.config.parallel_layers.max(1), |index| async move {
+                let file = self.fetch_layer(remote, &layers[index], stack, index).await?;
+                let _ = unpacked.subscribe().wait_for(|count| *count == index).await;
+                if let Some(file) = file {
+                    let actual = self.unpack_layer(file, &layers[index], stack, index).await?;
+                    remote.verify("layer content (diff id)", &diff_ids[index], &actual)?;
+                }
+                unpacked.send_replace(index + 1);
+                Ok(())
+            })
+            .await
+    }
+
+    /// Downloads a layer unless it is stored. The lock is released before waiting for lower layers, or two pulls could deadlock.
+    async fn fetch_layer(
+        &self,
+        remote: &Remote<'_>,
         layer: &Descriptor,
         stack: &Stack,
         index: usize,
@@ -43,19 +50,19 @@ impl Pull<'_> {
         }
         let path = self.store.download(&layer.digest);
         if !neighbours::borrow(self.neighbours.unwrap_or_default(), layer, &path).await {
-            self.download(endpoint, layer, &path).await?;
+            remote.download(layer, &path).await?;
         }
         if self.neighbours.is_some() {
             // Without it, others ask the registry.
             let _ = std::fs::hard_link(&path, self.store.packed(&layer.digest));
         }
-        // Nothing was written for a blob of zero bytes.
-        let file = File::options().read(true).append(true).create(true).open(&path);
-        file.map(Some).map_err(|error| self.disk(StoreError::of("open the download", &path)(error)))
+        File::open(&path)
+            .map(Some)
+            .map_err(|error| self.disk(StoreError::of("open the download", &path)(error)))
     }
 
     /// Unpacks and deletes a download. Returns its actual diff ID.
-    pub(super) async fn unpack_layer(
+    async fn unpack_layer(
         &self,
         file: File,
         layer: &Descriptor,
@@ -80,133 +87,6 @@ impl Pull<'_> {
                 layer: layer.digest.clone(),
                 source,
             }),
-        }
-    }
-
-    /// Downloads a blob to `path`, going on where an earlier attempt broke off.
-    async fn download(
-        &self,
-        endpoint: &Endpoint,
-        layer: &Descriptor,
-        path: &Path,
-    ) -> Result<(), PullError> {
-        let retries = self.config.retries;
-        let mut wait = retries.wait;
-        for attempt in 0..=retries.count {
-            match self.attempt(endpoint, layer, path).await {
-                Ok(()) => return Ok(()),
-                Err(Broken::Registry(error)) if error.is_passing() && attempt < retries.count => {
-                    tracing::debug!(layer = %layer.digest, %error, "will go on with the download");
-                    tokio::time::sleep(wait).await;
-                    wait *= 2;
-                }
-                Err(broken) => return Err(self.broken(broken, layer, path)),
-            }
-        }
-        Ok(())
-    }
-
-    fn broken(&self, broken: Broken, layer: &Descriptor, path: &Path) -> PullError {
-        match broken {
-            Broken::Registry(error) => self.registry(error),
-            Broken::Disk(error) => self.disk(error),
-            Broken::Content { actual } => {
-                // Going on from wrong bytes would never give the right ones.
-                let _ = std::fs::remove_file(path);
-                let reference = self.reference.to_string();
-                PullError::Digest {
-                    reference,
-                    what: "layer",
-                    expected: layer.digest.clone(),
-                    actual,
-                }
-            }
-            Broken::TooLong => {
-                let _ = std::fs::remove_file(path);
-                self.invalid(format!(
-                    "layer {} is longer than the {} bytes its manifest says",
-                    layer.digest, layer.size
-                ))
-            }
-        }
-    }
-
-    async fn attempt(
-        &self,
-        endpoint: &Endpoint,
-        layer: &Descriptor,
-        path: &Path,
-    ) -> Result<(), Broken> {
-        let disk = |source| Broken::Disk(StoreError::of("write the download", path)(source));
-        let begun = path.to_owned();
-        let (mut hash, mut length) = blocking(move || read_begun(&begun)).await.map_err(disk)?;
-        if length < layer.size {
-            let repository = self.reference.repository();
-            let fetched = endpoint
-                .blob_from(repository, layer.digest.as_str(), length)
-                .await
-                .map_err(Broken::Registry)?;
-            if fetched.offset != length {
-                (hash, length) = (Sha256::new(), 0);
-            }
-            let file = open_at(path.to_owned(), length).await.map_err(disk)?;
-            // Pieces of the network's size would each be a trip to another thread.
-            let mut file = tokio::io::BufWriter::with_capacity(256 << 10, file);
-            let mut body = fetched.body;
-            let mut failure = None;
-            while let Some(piece) = body.next().await {
-                let piece = match piece {
-                    Ok(piece) => piece,
-                    Err(error) => {
-                        failure = Some(error);
-                        break;
-                    }
-                };
-                length += piece.len() as u64;
-                if length > layer.size {
-                    return Err(Broken::TooLong);
-                }
-                hash.update(&piece);
-                file.write_all(&piece).await.map_err(disk)?;
-            }
-            file.flush().await.map_err(disk)?;
-            if let Some(error) = failure {
-                return Err(Broken::Registry(error));
-            }
-        }
-        if length < layer.size {
-            let (place, what) = (endpoint.place(), format!("blob {}", layer.digest));
-            let reason = format!("it broke off after {length} of {} bytes", layer.size);
-            return Err(Broken::Registry(RegistryError::Connection { place, what, reason }));
-        }
-        let actual = Digest::from_bytes(&hash.finalize());
-        if actual == layer.digest { Ok(()) } else { Err(Broken::Content { actual }) }
-    }
-}
-
-async fn open_at(path: PathBuf, length: u64) -> io::Result<tokio::fs::File> {
-    let file = tokio::fs::OpenOptions::new().append(true).create(true).open(path).await?;
-    file.set_len(length).await?;
-    Ok(file)
-}
-
-/// Hash and length of what an earlier attempt left.
-pub(super) fn read_begun(path: &Path) -> io::Result<(Sha256, u64)> {
-    let mut hash = Sha256::new();
-    let mut length = 0;
-    let mut file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((hash, 0)),
-        Err(error) => return Err(error),
-    };
-    let mut buffer = vec![0; 256 << 10];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok((hash, length)),
-            read => {
-                hash.update(buffer.get(..read).unwrap_or_default());
-                length += read as u64;
-            }
         }
     }
 }

@@ -11,7 +11,7 @@ use sha2::Digest as _;
 use tokio::io::{self, AsyncRead, AsyncReadExt as _, BufReader};
 
 use super::blocking;
-use super::layer::read_begun;
+use super::download::hash_file;
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
 
@@ -64,6 +64,6 @@ async fn receive(neighbour: &dyn Neighbour, layer: &Descriptor, path: &Path) -> 
         io::BufWriter::with_capacity(256 << 10, tokio::fs::File::create(path).await.ok()?);
     io::copy_buf(&mut BufReader::new(body.take(layer.size)), &mut file).await.ok()?;
     let path = path.to_owned();
-    let (hash, _) = blocking(move || read_begun(&path)).await.ok()?;
+    let (hash, _) = blocking(move || hash_file(&path)).await.ok()?;
     Some(Digest::from_bytes(&hash.finalize()))
 }

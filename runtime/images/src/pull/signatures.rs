@@ -5,6 +5,7 @@
 
 use serde_json::Value;
 
+use super::remote::Remote;
 use super::{MANIFEST_BYTES_MAX, Pull, PullError};
 use crate::manifest::ACCEPT;
 use crate::reference::Digest;
@@ -21,7 +22,7 @@ const BUNDLE: &str = "application/vnd.dev.sigstore.bundle";
 
 /// One search.
 struct Search<'a> {
-    pull: &'a Pull<'a>,
+    remote: &'a Remote<'a>,
     endpoint: &'a Endpoint,
     rule: &'a SignatureRule,
     image: &'a Digest,
@@ -33,6 +34,7 @@ impl Pull<'_> {
     /// Makes sure that the store has the signature that this image needs, if it needs one.
     pub(super) async fn signed(
         &self,
+        remote: &Remote<'_>,
         endpoint: &Endpoint,
         image: &Digest,
     ) -> Result<(), PullError> {
@@ -40,7 +42,7 @@ impl Pull<'_> {
         if self.store.is_signed(image, rule) {
             return Ok(());
         }
-        let mut search = Search { pull: self, endpoint, rule, image, others: 0 };
+        let mut search = Search { remote, endpoint, rule, image, others: 0 };
         let found = match search.under_tag().await? {
             Some(found) => Some(found),
             None => search.in_bundles().await?,
@@ -73,7 +75,7 @@ impl Search<'_> {
     }
 
     async fn in_bundles(&mut self) -> Result<Option<Signature>, PullError> {
-        let (repository, image) = (self.pull.reference.repository(), self.image);
+        let (repository, image) = (self.remote.reference.repository(), self.image);
         // Registries that cannot list them say so in many ways.
         let listed = self.endpoint.referrers(repository, image.as_str(), MANIFEST_BYTES_MAX).await;
         let mut index: Value = listed.map(|bytes| json(&bytes)).unwrap_or_default();
@@ -104,18 +106,18 @@ impl Search<'_> {
 
     /// Null if it is not there.
     async fn manifest(&self, selector: &str) -> Result<Value, PullError> {
-        let repository = self.pull.reference.repository();
+        let repository = self.remote.reference.repository();
         let fetch = || self.endpoint.manifest(repository, selector, ACCEPT, MANIFEST_BYTES_MAX);
-        Ok(json(&or_empty(self.pull.patiently(fetch).await)?))
+        Ok(json(&or_empty(self.remote.retry(fetch).await)?))
     }
 
     /// Empty if it is not there, or too large for a signature.
     async fn blob(&self, layer: &Value) -> Result<Vec<u8>, PullError> {
         let fits = layer["size"].as_u64().is_some_and(|size| size <= SIGNATURE_BYTES_MAX as u64);
         let Some(digest) = digest(layer).filter(|_| fits) else { return Ok(Vec::new()) };
-        let repository = self.pull.reference.repository();
+        let repository = self.remote.reference.repository();
         let fetch = || self.endpoint.blob(repository, digest.as_str(), SIGNATURE_BYTES_MAX);
-        or_empty(self.pull.patiently(fetch).await)
+        or_empty(self.remote.retry(fetch).await)
     }
 }
 

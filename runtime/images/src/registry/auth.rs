@@ -1,4 +1,4 @@
-//! Answers a registry's question who asks (`WWW-Authenticate`, RFC 9110; token form: distribution's token authentication).
+//! Registry authentication challenges (`WWW-Authenticate`, RFC 9110; token form: distribution's token authentication).
 
 use serde::Deserialize;
 
@@ -68,7 +68,13 @@ fn parameters(text: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Who one is, as a header's value.
+/// The token scope for an API path, for a challenge that names none.
+pub(super) fn pull_scope(path: &str) -> Option<String> {
+    let repository = path.split_once("/v2/")?.1.rsplitn(3, '/').nth(2)?;
+    Some(format!("repository:{repository}:pull"))
+}
+
+/// The value of an `Authorization` header.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Authorization {
     Basic(Credential),
@@ -84,7 +90,7 @@ pub(super) struct Token {
 
 impl Token {
     pub(super) fn value(self) -> Option<String> {
-        self.token.or(self.access_token).filter(|token| !token.is_empty())
+        self.token.into_iter().chain(self.access_token).find(|token| !token.is_empty())
     }
 }
 

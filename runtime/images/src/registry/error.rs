@@ -1,128 +1,258 @@
-//! What goes wrong between here and a registry. The messages end up in a pod's events, so each says what, where, and why.
+//! Registry errors and their classification.
+//!
+//! The messages appear in pod statuses and events. `podium why` recognises the causes by their wording
+//! (`orchestrator/why/src/pod/image.rs`), so change both together.
 
 use std::error::Error;
+use std::time::{Duration, SystemTime};
 
+use reqwest::StatusCode;
+use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
+use rustls::{CertificateError, InvalidMessage};
+use serde_json::Value;
 use thiserror::Error;
 
-/// Why a registry did not give what was asked for.
+/// A failed request to one registry or mirror.
 #[derive(Debug, Error)]
 pub enum RegistryError {
-    /// The place's own settings cannot work.
+    /// The endpoint's settings are invalid.
     #[error("{place}: {reason}")]
     Configuration {
-        /// Which.
+        /// The endpoint's URL.
         place: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// It does not have it.
+    /// Status 404.
     #[error("{place}: {what} not found: {code}")]
     NotFound {
-        /// Which registry.
+        /// The endpoint's URL.
         place: String,
-        /// What was asked for.
+        /// The requested object.
         what: String,
-        /// The registry's own word, like `manifest unknown`.
+        /// The registry's error code, such as `manifest unknown`.
         code: String,
     },
-    /// It wants to know who asks, or does not like who does.
+    /// Status 401 or 403.
     #[error("{place}: {what}: {reason}")]
     Unauthorized {
-        /// Which registry.
+        /// The endpoint's URL.
         place: String,
-        /// What was asked for.
+        /// The requested object.
         what: String,
-        /// `unauthorized: authentication required`, `denied: …`
+        /// The status and the server's message.
         reason: String,
     },
-    /// Its certificate is not trusted.
+    /// The server's certificate is not trusted.
     #[error("{place}: tls: failed to verify certificate: {reason}")]
     Certificate {
-        /// Which registry.
+        /// The endpoint's URL.
         place: String,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// It could not be reached, or broke off.
+    /// The host name did not resolve.
+    #[error("{place}: {what}: {reason}")]
+    Dns {
+        /// The endpoint's URL.
+        place: String,
+        /// The requested object.
+        what: String,
+        /// The cause.
+        reason: String,
+    },
+    /// The proxy is unreachable, or did not open a tunnel.
+    #[error("{place}: {what}: proxy connection failed: {reason}")]
+    Proxy {
+        /// The endpoint's URL.
+        place: String,
+        /// The requested object.
+        what: String,
+        /// The cause.
+        reason: String,
+    },
+    /// An `https` endpoint uses plain HTTP.
+    #[error("{place}: {what}: server gave HTTP response to HTTPS client")]
+    PlainHttp {
+        /// The endpoint's URL.
+        place: String,
+        /// The requested object.
+        what: String,
+    },
+    /// An `http` endpoint uses TLS.
+    #[error("{place}: {what}: client sent an HTTP request to an HTTPS server")]
+    TlsRequired {
+        /// The endpoint's URL.
+        place: String,
+        /// The requested object.
+        what: String,
+    },
+    /// The connection failed, timed out or was interrupted.
     #[error("{place}: {what}: {reason}")]
     Connection {
-        /// Which registry.
+        /// The endpoint's URL.
         place: String,
-        /// What was asked for.
+        /// The requested object.
         what: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// It answered with something else.
+    /// A rate limit or a temporary server error.
+    #[error("{place}: {what}: unexpected answer: {reason}")]
+    Busy {
+        /// The endpoint's URL.
+        place: String,
+        /// The requested object.
+        what: String,
+        /// The status and the server's message.
+        reason: String,
+        /// From `Retry-After`; zero without that header.
+        retry_after: Duration,
+    },
+    /// Any other response.
     #[error("{place}: {what}: unexpected answer: {reason}")]
     Answer {
-        /// Which registry.
+        /// The endpoint's URL.
         place: String,
-        /// What was asked for.
+        /// The requested object.
         what: String,
-        /// Status and the registry's message.
+        /// The status and the server's message.
         reason: String,
     },
 }
 
 impl RegistryError {
-    /// Whether asking the same place again may help.
-    pub(crate) fn is_passing(&self) -> bool {
+    /// Whether the server responded, so that other credentials may get a different result.
+    #[must_use]
+    pub fn depends_on_credentials(&self) -> bool {
+        matches!(
+            self,
+            Self::Unauthorized { .. }
+                | Self::NotFound { .. }
+                | Self::Busy { .. }
+                | Self::Answer { .. }
+        )
+    }
+
+    /// The minimum delay before a retry, or `None` if a retry will not help.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Connection { .. } => true,
-            Self::Answer { reason, .. } => {
-                ["429", "500", "502", "503", "504"].iter().any(|code| reason.starts_with(code))
-            }
+            Self::Busy { retry_after, .. } => Some(*retry_after),
+            Self::Connection { .. } | Self::Proxy { .. } => Some(Duration::ZERO),
+            // The standard library exposes `EAI_AGAIN` only as text.
+            Self::Dns { reason, .. } => reason.contains("Temporary").then_some(Duration::ZERO),
             Self::Configuration { .. }
             | Self::NotFound { .. }
             | Self::Unauthorized { .. }
-            | Self::Certificate { .. } => false,
+            | Self::Certificate { .. }
+            | Self::PlainHttp { .. }
+            | Self::TlsRequired { .. }
+            | Self::Answer { .. } => None,
         }
     }
 
-    /// What a failed request means.
-    pub(super) fn of(place: &str, what: &str, error: &reqwest::Error) -> Self {
-        let place = place.to_owned();
-        let mut cause: Option<&(dyn Error + 'static)> = error.source();
-        let mut innermost = None;
-        while let Some(current) = cause {
-            if let Some(reason) = tls_reason(current) {
-                return match reason {
-                    rustls::Error::InvalidCertificate(reason) => {
-                        Self::Certificate { place, reason: certificate_reason(reason) }
-                    }
-                    other => Self::Connection {
-                        place,
-                        what: what.to_owned(),
-                        reason: format!("tls: {other}"),
-                    },
-                };
-            }
-            innermost = Some(current.to_string());
-            cause = current.source();
-        }
-        let reason = if error.is_timeout() {
-            "timed out".to_owned()
-        } else {
-            innermost.unwrap_or_else(|| error.to_string())
+    /// Classifies a request that got no complete response.
+    pub(super) fn from_request(
+        place: String,
+        what: String,
+        error: &reqwest::Error,
+        is_proxied: bool,
+    ) -> Self {
+        let causes = || std::iter::successors(error.source(), |&cause| cause.source());
+        let reason = match causes().last() {
+            _ if error.is_timeout() => "timed out".to_owned(),
+            Some(cause) => cause.to_string(),
+            None => error.to_string(),
         };
-        Self::Connection { place, what: what.to_owned(), reason }
+        match causes().find_map(tls_error) {
+            Some(rustls::Error::InvalidCertificate(error)) => {
+                // The object does not matter here, but the name of a token server or CDN does.
+                let server = what.find(" (at ").and_then(|at| what.get(at..)).unwrap_or_default();
+                Self::Certificate { place, reason: certificate_reason(error) + server }
+            }
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
+                if error.is_connect() =>
+            {
+                Self::PlainHttp { place, what }
+            }
+            Some(other) => Self::Connection { place, what, reason: format!("tls: {other}") },
+            None if is_proxied && error.is_connect() => Self::Proxy { place, what, reason },
+            None if error.is_dns() => Self::Dns { place, what, reason },
+            None => Self::Connection { place, what, reason },
+        }
+    }
+
+    /// Classifies an unsuccessful response.
+    pub(super) fn from_response(
+        place: String,
+        what: String,
+        status: StatusCode,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Self {
+        let message = registry_message(body);
+        let reason = message.as_ref().map_or(status.to_string(), |it| format!("{status}: {it}"));
+        match status.as_u16() {
+            // Go's and nginx's servers both explain this in plain text.
+            400 if message.is_none() && String::from_utf8_lossy(body).contains(" HTTPS ") => {
+                Self::TlsRequired { place, what }
+            }
+            code @ (401 | 403) => {
+                let message = message.as_deref().unwrap_or("authentication required");
+                Self::Unauthorized { place, what, reason: format!("{code}: {message}") }
+            }
+            404 => Self::NotFound { place, what, code: message.unwrap_or("not found".to_owned()) },
+            407 => Self::Proxy { place, what, reason },
+            408 | 429 | 500 | 502..=504 => {
+                let retry_after = parse_retry_after(headers, SystemTime::now()).unwrap_or_default();
+                let reason = match retry_after.as_secs() {
+                    0 => reason,
+                    seconds => format!("{reason} (retry after {seconds} s)"),
+                };
+                Self::Busy { place, what, reason, retry_after }
+            }
+            _ => Self::Answer { place, what, reason },
+        }
     }
 }
 
-/// TLS errors travel inside I/O errors, which do not name them as their source.
-fn tls_reason<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+/// `Retry-After` is seconds or a date (RFC 9110, 10.2.3). A date is compared with the server's clock if the response has a `Date`.
+fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    match text(RETRY_AFTER)?.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => date(RETRY_AFTER)?.duration_since(date(DATE).unwrap_or(now)).ok(),
+    }
+}
+
+/// TLS errors are wrapped in I/O errors, which do not return them as their source.
+fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     if let Some(found) = error.downcast_ref::<rustls::Error>() {
         return Some(found);
     }
-    tls_reason(error.downcast_ref::<std::io::Error>()?.get_ref()?)
+    tls_error(error.downcast_ref::<std::io::Error>()?.get_ref()?)
 }
 
-fn certificate_reason(reason: &rustls::CertificateError) -> String {
-    match reason {
-        rustls::CertificateError::UnknownIssuer => {
-            "certificate signed by unknown authority".to_owned()
-        }
-        other => other.to_string(),
+fn certificate_reason(error: &CertificateError) -> String {
+    match error {
+        CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
+        CertificateError::Expired => "certificate expired".to_owned(),
+        CertificateError::NotValidYet => "certificate not valid yet".to_owned(),
+        other => other.to_string().replace(';', ","),
     }
+}
+
+/// The first error of a response body, such as `manifest unknown`. Semicolons are removed: they separate endpoints in a pull error.
+fn registry_message(body: &[u8]) -> Option<String> {
+    let body: Value = serde_json::from_slice(body).ok()?;
+    let first = &body["errors"][0];
+    let code = first["code"].as_str()?.to_ascii_lowercase().replace('_', " ");
+    let text = match first["message"].as_str() {
+        Some(message) if !message.is_empty() && !message.eq_ignore_ascii_case(&code) => {
+            format!("{code}: {message}")
+        }
+        Some(_) | None => code,
+    };
+    Some(text.replace(';', ",").chars().filter(|it| !it.is_control()).take(240).collect())
 }

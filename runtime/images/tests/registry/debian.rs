@@ -1,4 +1,4 @@
-//! Debian's docker-registry over TLS with an image that umoci made and skopeo pushed: other people's programs on both ends.
+//! Debian's docker-registry with certificates from openssl, and an image that umoci made and skopeo pushed.
 
 use std::fs;
 use std::net::TcpListener;
@@ -6,10 +6,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use podium_images::Mirror;
-use rcgen::{CertificateParams, KeyPair};
+use podium_images::{Config, Mirror, Offer, Registry, save};
 
-use crate::Machine;
+use crate::{Machine, amd64, refused};
 
 /// Kills its process when dropped.
 struct Running(Child);
@@ -44,15 +43,24 @@ fn make_image(folder: &Path) {
     );
 }
 
-fn start_registry(folder: &Path, port: u16) -> (Running, String) {
-    let key = KeyPair::generate().unwrap();
-    let certificate =
-        CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
-    fs::write(folder.join("cert.pem"), certificate.pem()).unwrap();
-    fs::write(folder.join("key.pem"), key.serialize_pem()).unwrap();
+/// The recipe from the registry's manual, which produces a certificate with `CA:TRUE`.
+fn self_signed(folder: &Path) -> String {
+    run(
+        folder,
+        "openssl req -newkey rsa:2048 -nodes -keyout key.pem -x509 -subj /CN=registry -addext subjectAltName=IP:127.0.0.1 -out cert.pem",
+    );
+    fs::read_to_string(folder.join("cert.pem")).unwrap()
+}
+
+/// Starts a registry that holds `team/app:1`, with TLS if the directory has a `cert.pem`. Returns its host and port.
+fn start_registry(folder: &Path) -> (Running, String) {
+    make_image(folder);
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let has_tls = folder.join("cert.pem").exists();
+    let tls = if has_tls { ", tls: { certificate: cert.pem, key: key.pem }" } else { "" };
     let config = format!(
         "version: 0.1\nlog: {{ level: error }}\nstorage: {{ filesystem: {{ rootdirectory: {root}/data }} }}\n\
-         http: {{ addr: 127.0.0.1:{port}, tls: {{ certificate: {root}/cert.pem, key: {root}/key.pem }} }}\n",
+         http: {{ addr: 127.0.0.1:{port}{tls} }}\n",
         root = folder.display()
     );
     fs::write(folder.join("config.yml"), config).unwrap();
@@ -63,7 +71,13 @@ fn start_registry(folder: &Path, port: u16) -> (Running, String) {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    (Running(child), certificate.pem())
+    let (running, host) = (Running(child), format!("127.0.0.1:{port}"));
+    wait_for_port(port);
+    run(
+        folder,
+        &format!("skopeo copy --dest-tls-verify=false oci:layout:app docker://{host}/team/app:1"),
+    );
+    (running, host)
 }
 
 fn wait_for_port(port: u16) {
@@ -77,21 +91,10 @@ fn wait_for_port(port: u16) {
 #[tokio::test(flavor = "multi_thread")]
 async fn debians_registry_serves_what_umoci_made() {
     let folder = tempfile::tempdir().unwrap();
-    make_image(folder.path());
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let (registry, certificate) = start_registry(folder.path(), port);
-    wait_for_port(port);
-    run(
-        folder.path(),
-        &format!(
-            "skopeo copy --dest-tls-verify=false oci:layout:app docker://127.0.0.1:{port}/team/app:1"
-        ),
-    );
-    let url = format!("https://127.0.0.1:{port}");
-    let machine = Machine::with(
-        |_| {},
-        Mirror { url, ca: Some(certificate), username: None, password: None },
-    );
+    let ca = Some(self_signed(folder.path()));
+    let (registry, host) = start_registry(folder.path());
+    let machine =
+        Machine::with(|_| {}, Mirror { url: format!("https://{host}"), ca, ..Mirror::default() });
     let image = machine.pull("k8s.gcr.io/team/app:1").await.unwrap();
     drop(registry);
     assert_eq!(image.defaults.entrypoint, ["/srv/hello"]);
@@ -101,4 +104,62 @@ async fn debians_registry_serves_what_umoci_made() {
     let metadata = fs::metadata(&hello).unwrap();
     use std::os::unix::fs::MetadataExt as _;
     assert_eq!((metadata.uid(), metadata.gid()), (1234, 2345));
+}
+
+fn machine_for(host: &str, change: impl FnOnce(&mut Registry)) -> Machine {
+    Machine::with(|it| change(it.registries.entry(host.to_owned()).or_default()), Mirror::default())
+}
+
+#[tokio::test]
+async fn self_signed_registry_needs_its_certificate_or_skip_verify() {
+    let folder = tempfile::tempdir().unwrap();
+    let pem = self_signed(folder.path());
+    let (_registry, host) = start_registry(folder.path());
+    let name = format!("{host}/team/app:1");
+    let error = refused(machine_for("other.test", |it| it.skip_verify = true).pull(&name).await);
+    assert!(error.ends_with("certificate signed by unknown authority"), "{error}");
+    let error = refused(machine_for(&host, |it| it.plain_http = true).pull(&name).await);
+    assert!(error.ends_with("HTTP request to an HTTPS server"), "{error}");
+    machine_for(&host, |it| it.skip_verify = true).pull(&name).await.unwrap();
+    machine_for(&host, |it| it.ca = Some(pem.clone())).pull(&name).await.unwrap();
+    let machine = Machine::with(|it| it.certificates = pem, Mirror::default());
+    machine.pull(&name).await.unwrap();
+    let error = refused(machine.pull(&name.replace("127.0.0.1", "localhost")).await);
+    assert!(error.contains("certificate not valid for name"), "{error}");
+}
+
+#[tokio::test]
+async fn skip_verify_accepts_a_certificate_without_extensions() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), "openssl req -newkey rsa:2048 -nodes -keyout key.pem -subj /CN=x -out csr");
+    run(folder.path(), "openssl x509 -req -in csr -signkey key.pem -out cert.pem");
+    let (_registry, host) = start_registry(folder.path());
+    let mirror = Mirror { url: format!("https://{host}"), skip_verify: true, ..Mirror::default() };
+    Machine::with(|_| {}, mirror).pull("k8s.gcr.io/team/app:1").await.unwrap();
+}
+
+#[tokio::test]
+async fn plain_http_must_be_enabled_for_the_registry() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_registry, host) = start_registry(folder.path());
+    let name = format!("{host}/team/app:1");
+    let error = refused(machine_for(&host, |it| it.skip_verify = true).pull(&name).await);
+    assert!(error.ends_with("HTTP response to HTTPS client"), "{error}");
+    machine_for(&host, |it| it.plain_http = true).pull(&name).await.unwrap();
+    let project = Mirror { url: format!("http://{host}/v2/team"), ..Mirror::default() };
+    Machine::with(|_| {}, project).pull("k8s.gcr.io/app:1").await.unwrap();
+}
+
+#[tokio::test]
+async fn saved_archive_loads_and_skopeo_reads_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_registry, host) = start_registry(folder.path());
+    let (name, path) = (format!("{host}/team/app:1").parse().unwrap(), folder.path().join("a.tar"));
+    let digest = save(&Config::default(), &name, &amd64(), &[], &path).await.unwrap();
+    run(folder.path(), "skopeo copy oci-archive:a.tar dir:copy");
+    let archive = fs::read(path).unwrap();
+    let offer = Offer { bytes: archive.len() as u64, name: None, platform: amd64() };
+    let machine = Machine::with(|it| it.limits.free_percent = 0, Mirror::default());
+    machine.images.load(offer, futures::stream::iter([Ok(archive.into())])).await.unwrap();
+    assert_eq!(machine.images.get(&name).unwrap().digest, digest);
 }

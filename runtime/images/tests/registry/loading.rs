@@ -21,7 +21,7 @@ fn roomy(config: &mut Config) {
 
 fn offline() -> Machine {
     let url = "https://127.0.0.1:1".to_owned();
-    Machine::with(roomy, Mirror { url, ca: None, username: None, password: None })
+    Machine::with(roomy, Mirror { url, ..Mirror::default() })
 }
 
 fn blob(content: &[u8]) -> String {

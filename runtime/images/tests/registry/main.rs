@@ -1,9 +1,12 @@
 //! Pulling from real TLS registries: one in this process that misbehaves on command, and Debian's docker-registry filled by skopeo.
 
 mod debian;
+mod endpoints;
 mod files;
+mod keyring;
 mod loading;
 mod neighbours;
+mod proxy;
 mod server;
 mod trust;
 
@@ -20,7 +23,7 @@ use podium_images::{
 use serde_json::json;
 use server::{TestImage, TestRegistry, archive, gzip};
 
-/// A machine that knows one registry as the mirror of `k8s.gcr.io`.
+/// A machine that knows one registry as the mirror of `k8s.gcr.io`, and never contacts that host itself.
 pub(crate) struct Machine {
     folder: tempfile::TempDir,
     config: Config,
@@ -33,9 +36,9 @@ impl Machine {
         let mut config = Config {
             registries: BTreeMap::from([(
                 "k8s.gcr.io".to_owned(),
-                Registry { mirrors: vec![mirror] },
+                Registry { mirrors: vec![mirror], skip_fallback: true, ..Registry::default() },
             )]),
-            authorities: folder.path().join("none"),
+            proxy: podium_tls::Proxy::default(),
             retries: Retries { count: 3, wait: Duration::from_millis(1) },
             ..Config::default()
         };
@@ -63,7 +66,7 @@ impl Machine {
 }
 
 fn mirror(registry: &TestRegistry) -> Mirror {
-    Mirror { url: registry.url(), ca: Some(registry.ca.clone()), username: None, password: None }
+    Mirror { url: registry.url(), ca: Some(registry.ca.clone()), ..Mirror::default() }
 }
 
 fn amd64() -> Platform {
@@ -131,7 +134,7 @@ async fn image_comes_through_the_mirror_and_is_kept() {
 
     // Pulled again, only the tag is asked for.
     assert_eq!(machine.pull("k8s.gcr.io/redis:e2e").await.unwrap(), image);
-    assert_eq!(registry.requests(), ["/v2/redis/manifests/e2e"]);
+    assert_eq!(registry.requests(), ["HEAD /v2/redis/manifests/e2e"]);
 
     // After a restart, without the registry.
     machine.reopen();
@@ -186,9 +189,7 @@ async fn certificate_of_another_authority_is_refused_with_the_reason() {
     );
     let machine =
         Machine::with(|_| {}, Mirror { ca: Some("rubbish".to_owned()), ..mirror(&registry) });
-    assert!(
-        refused(machine.pull("k8s.gcr.io/redis:e2e").await).contains("its ca holds no certificate")
-    );
+    assert!(refused(machine.pull("k8s.gcr.io/redis:e2e").await).contains("no PEM certificate"));
 }
 
 #[tokio::test]
@@ -230,8 +231,7 @@ async fn pods_own_credential_goes_to_the_registry_itself() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "1", &redis());
     registry.change(|behaviour| behaviour.basic = Some("me:mine".to_owned()));
-    let machine = Machine::of(&registry);
-    fs::write(machine.folder.path().join("none"), &registry.ca).unwrap();
+    let machine = Machine::with(|it| it.certificates = registry.ca.clone(), mirror(&registry));
     let reference = format!("{}/redis:1", registry.address).parse().unwrap();
     let credential = Credential { username: "me".to_owned(), password: "mine".to_owned() };
     machine.images.pull(&reference, &amd64(), Some(&credential)).await.unwrap();
@@ -343,7 +343,10 @@ async fn download_is_taken_up_again_after_a_restart() {
     fs::create_dir_all(machine.path("ingest/7.layer/half")).unwrap();
     fs::write(machine.path("ingest/8.new"), "half").unwrap();
     machine.reopen();
-    assert_eq!(names(machine.path("ingest")), [Digest::of(&redis().layers[0]).hex()]);
+    // The upper layer may have arrived too, and is waiting to be unpacked.
+    let mut kept = names(machine.path("ingest"));
+    kept.retain(|name| name != Digest::of(&redis().layers[1]).hex());
+    assert_eq!(kept, [Digest::of(&redis().layers[0]).hex()]);
     registry.change(|behaviour| behaviour.break_off = 0);
     registry.requests();
     machine.pull("k8s.gcr.io/redis:e2e").await.unwrap();
@@ -359,10 +362,11 @@ async fn dead_registry_is_named_with_the_reason() {
         error.contains(&format!("{}: manifest redis:e2e: unexpected answer: 500", registry.url())),
         "{error}"
     );
-    let closed = Mirror { url: "https://127.0.0.1:1".to_owned(), ..mirror(&registry) };
+    let (_socket, address) = server::closed_port();
+    let closed = Mirror { url: format!("https://{address}"), ..mirror(&registry) };
     let error = refused(Machine::with(|_| {}, closed).pull("k8s.gcr.io/redis:e2e").await);
     assert!(
-        error.contains("https://127.0.0.1:1: manifest redis:e2e: ") && error.contains("refused"),
+        error.contains(&format!("{address}: manifest redis:e2e: ")) && error.contains("refused"),
         "{error}"
     );
 }

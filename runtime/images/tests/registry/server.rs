@@ -1,6 +1,6 @@
 //! A registry over TLS in this process: content by path, and whatever misbehaviour a test asks for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -35,6 +35,8 @@ pub(crate) struct TestRegistry {
 pub(crate) struct State {
     content: Mutex<BTreeMap<String, Vec<u8>>>,
     requests: Mutex<Vec<String>>,
+    /// Every `Authorization` header received.
+    pub(crate) authorizations: Mutex<BTreeSet<String>>,
     pub(crate) behaviour: Mutex<Behaviour>,
 }
 
@@ -43,7 +45,7 @@ pub(crate) struct State {
 pub(crate) struct Behaviour {
     /// `name:password`
     pub(crate) basic: Option<String>,
-    /// Hands tokens out to these, and lets in only who has one.
+    /// Hands tokens out to these, and lets in only who has one. Empty for anonymous tokens.
     pub(crate) token_for: Option<String>,
     /// Breaks so many blob downloads off in the middle.
     pub(crate) break_off: u32,
@@ -53,6 +55,16 @@ pub(crate) struct Behaviour {
     pub(crate) busy: u32,
     /// Answers everything with this status.
     pub(crate) always: Option<u16>,
+    /// Uses 429 with this `Retry-After` for `busy`.
+    pub(crate) retry_after: Option<&'static str>,
+    /// Answers HEAD with this status and no digest.
+    pub(crate) head_status: Option<u16>,
+    /// Answers every HEAD with this digest.
+    pub(crate) head_digest: Option<Digest>,
+    /// Redirects authorized requests to the same path at this URL.
+    pub(crate) redirect: Option<String>,
+    /// Serves only requests with this query.
+    pub(crate) query: Option<&'static str>,
 }
 
 /// An image that a test makes up.
@@ -85,7 +97,8 @@ impl TestRegistry {
         let authority =
             CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
         let key = KeyPair::generate().unwrap();
-        let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
+        let names =
+            vec!["127.0.0.1".to_owned(), "localhost".to_owned(), "registry.test".to_owned()];
         let certificate =
             CertificateParams::new(names).unwrap().signed_by(&key, &authority).unwrap();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -157,6 +170,7 @@ async fn serve(
 ) {
     loop {
         let Ok((stream, _)) = listener.accept().await else { return };
+        stream.set_nodelay(true).unwrap();
         let (acceptor, state) = (acceptor.clone(), Arc::clone(&state));
         tokio::spawn(async move {
             let Ok(stream) = acceptor.accept(stream).await else { return };
@@ -178,6 +192,20 @@ fn whole(status: u16, body: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
+fn with_header(status: u16, name: &'static str, value: &str) -> Response<Body> {
+    let mut response = whole(status, "");
+    response.headers_mut().insert(name, value.parse().unwrap());
+    response
+}
+
+/// A port that refuses connections for as long as the socket lives.
+pub(crate) fn closed_port() -> (tokio::net::TcpSocket, SocketAddr) {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
 fn error(status: u16, code: &str, message: &str) -> Response<Body> {
     whole(
         status,
@@ -195,28 +223,35 @@ impl State {
             .unwrap_or_default()
             .to_owned();
         let part = request.headers().get("range").and_then(|value| value.to_str().ok());
-        self.requests
-            .lock()
-            .unwrap()
-            .push(part.map_or_else(|| path.clone(), |part| format!("{path} {part}")));
+        let is_head = request.method() == "HEAD";
+        let line = format!("{} {path} {}", if is_head { "HEAD" } else { "" }, part.unwrap_or(""));
+        self.requests.lock().unwrap().push(line.trim().to_owned());
+        self.authorizations.lock().unwrap().insert(given.clone());
         let mut behaviour = self.behaviour.lock().unwrap();
         if let Some(status) = behaviour.always {
             return whole(status, "");
         }
         if behaviour.busy > 0 {
             behaviour.busy -= 1;
-            return whole(503, "");
+            return behaviour
+                .retry_after
+                .map_or(whole(503, ""), |it| with_header(429, "retry-after", it));
         }
         if path == "/token" {
-            let wanted = behaviour.token_for.as_deref().map(basic).unwrap_or_default();
+            let wanted = behaviour
+                .token_for
+                .as_deref()
+                .filter(|it| !it.is_empty())
+                .map(basic)
+                .unwrap_or_default();
             assert!(request.uri().query().unwrap_or_default().contains("scope=repository%3A"));
             return if given == wanted {
-                whole(200, r#"{"token":"good"}"#)
+                whole(200, json!({"token": address}).to_string())
             } else {
                 error(401, "UNAUTHORIZED", "who are you")
             };
         }
-        if behaviour.token_for.is_some() && given != "Bearer good" {
+        if behaviour.token_for.is_some() && given != format!("Bearer {address}") {
             let mut response = error(401, "UNAUTHORIZED", "authentication required");
             let challenge = format!("Bearer realm=\"https://{address}/token\",service=\"test\"");
             response.headers_mut().insert("www-authenticate", challenge.parse().unwrap());
@@ -230,6 +265,19 @@ impl State {
                 .headers_mut()
                 .insert("www-authenticate", "Basic realm=\"test\"".parse().unwrap());
             return response;
+        }
+        if let Some(target) = &behaviour.redirect {
+            return with_header(307, "location", &format!("{target}{path}"));
+        }
+        if behaviour.query.is_some_and(|query| request.uri().query() != Some(query)) {
+            return whole(400, "");
+        }
+        if is_head {
+            let actual = self.content.lock().unwrap().get(&path).map(|it| Digest::of(it));
+            return match (behaviour.head_status, behaviour.head_digest.clone().or(actual)) {
+                (None, Some(digest)) => with_header(200, "docker-content-digest", digest.as_str()),
+                (status, _) => whole(status.unwrap_or(404), ""),
+            };
         }
         let Some(content) = self.content.lock().unwrap().get(&path).cloned() else {
             let code =

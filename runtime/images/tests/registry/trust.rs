@@ -115,8 +115,7 @@ async fn an_image_that_is_here_needs_its_signature_too() {
 async fn a_private_image_that_is_here_is_for_those_whom_its_registry_gives_it_to() {
     let (private, own) = (TestRegistry::start().await, TestRegistry::start().await);
     let image = Digest::of(&private.publish("redis", "e2e", &redis()));
-    let machine = Machine::of(&own);
-    fs::write(&machine.config.authorities, format!("{}{}", private.ca, own.ca)).unwrap();
+    let machine = Machine::with(|it| it.certificates = private.ca.clone() + &own.ca, mirror(&own));
     let name = format!("{}/redis:e2e", private.address);
     let login = |password: &str| [Credential { username: "ada".into(), password: password.into() }];
     let (first, second) = (login("first"), login("second"));
@@ -131,6 +130,8 @@ async fn a_private_image_that_is_here_is_for_those_whom_its_registry_gives_it_to
     let entry = json!({"digest": image, "platform": {"os": "linux", "architecture": "amd64"}});
     let index = json!({"schemaVersion": 2, "manifests": [entry]});
     own.put("/v2/thief/manifests/index", index.to_string().into());
+    // And by a tag for which that registry reports the digest.
+    own.change(|it| it.head_digest = Some(image.clone()));
     let by_digest = format!("{}/redis@{image}", private.address);
     let thief = format!("{}/thief", own.address);
     for name in [&name, &by_digest, &format!("{thief}@{image}"), &format!("{thief}:index")] {
@@ -141,7 +142,8 @@ async fn a_private_image_that_is_here_is_for_those_whom_its_registry_gives_it_to
     private.change(|it| it.basic = Some("ada:second".to_owned()));
     private.requests();
     pull(&second).await.unwrap();
-    assert!(private.requests().iter().all(|path| path.ends_with("manifests/e2e")));
+    let layer = Digest::of(&redis().layers[0]);
+    assert!(private.requests().iter().all(|path| !path.contains(layer.as_str())));
     assert!(is_usable(&machine, &name, &second).await && !is_usable(&machine, &name, &[]).await);
     private.change(|it| it.basic = None);
     pull(&[]).await.unwrap();
@@ -171,7 +173,11 @@ async fn a_spoiled_layer_is_found_after_a_start_and_pulled_again() {
         registry.requests();
         machine.pull(NAME).await.unwrap();
         assert_eq!(fs::read_to_string(&program).unwrap(), "program");
-        assert_eq!(registry.requests().len(), 3, "manifest, configuration, and that layer alone");
+        assert_eq!(
+            registry.requests().len(),
+            4,
+            "tag, manifest, configuration, and that layer alone"
+        );
     }
     // As a version before has left it.
     fs::remove_dir_all(machine.path("sums")).unwrap();

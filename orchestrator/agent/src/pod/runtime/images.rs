@@ -120,7 +120,8 @@ impl PodRuntime {
             .unwrap_or_default();
         let documents = secrets.iter().filter_map(|secret| {
             let found = self.host.env.objects.secret(&self.name.namespace, &secret.name)?;
-            let document = found.data.as_ref()?.get(".dockerconfigjson")?;
+            let data = found.data.as_ref()?;
+            let document = data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg"))?;
             String::from_utf8(document.0.clone()).ok()
         });
         documents.collect()

@@ -1,0 +1,163 @@
+//! Server certificate verification.
+//!
+//! A certificate must be valid for the server's name and the current time, and either chain to a trusted certificate or be one
+//! itself. Go and OpenSSL accept the second case; plain webpki rejects it if the certificate has `CA:TRUE`, which is what
+//! `openssl req -x509` produces.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{
+    WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme,
+};
+
+/// The server certificates that a client accepts. The default accepts none.
+#[derive(Clone, Debug, Default)]
+pub struct Trust {
+    certificates: Vec<CertificateDer<'static>>,
+    skip_verify: bool,
+}
+
+/// A CA bundle is empty or not in PEM format.
+#[derive(Debug, thiserror::Error)]
+#[error("the CA bundle contains no PEM certificate")]
+pub struct NoCertificate;
+
+impl Trust {
+    /// The operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read on each call, so that an idle node
+    /// does not keep them in memory.
+    #[must_use]
+    pub fn system() -> Self {
+        Self { certificates: rustls_native_certs::load_native_certs().certs, skip_verify: false }
+    }
+
+    /// Only the certificates of a PEM bundle.
+    ///
+    /// # Errors
+    /// The bundle contains none.
+    pub fn only(pem: impl AsRef<[u8]>) -> Result<Self, NoCertificate> {
+        let trust = Self::default().and(pem);
+        if trust.certificates.is_empty() { Err(NoCertificate) } else { Ok(trust) }
+    }
+
+    /// Any certificate. The connection is encrypted, but the server is not authenticated.
+    #[must_use]
+    pub fn skip_verify() -> Self {
+        Self { certificates: Vec::new(), skip_verify: true }
+    }
+
+    /// Adds the certificates of a PEM bundle, which may be empty.
+    #[must_use]
+    pub fn and(mut self, pem: impl AsRef<[u8]>) -> Self {
+        self.certificates.extend(CertificateDer::pem_slice_iter(pem.as_ref()).flatten());
+        self
+    }
+
+    /// A configuration without a client certificate.
+    #[must_use]
+    pub fn client_config(self) -> ClientConfig {
+        self.builder().with_no_client_auth()
+    }
+
+    /// A configuration to which the caller adds a client certificate.
+    #[must_use]
+    pub fn builder(self) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+        let provider = Arc::new(ring::default_provider());
+        let algorithms = provider.signature_verification_algorithms;
+        ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("ring supports TLS 1.2 and 1.3")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Verifier { trust: self, algorithms }))
+    }
+}
+
+/// With `skip_verify`, handshake signatures are not checked either: a signature by an unknown key proves nothing, and checking it
+/// would reject the X.509 v1 certificates that `openssl x509 -req` produces.
+#[derive(Debug)]
+struct Verifier {
+    trust: Trust,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.trust.skip_verify {
+            return Ok(ServerCertVerified::assertion());
+        }
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        if self.trust.certificates.iter().any(|trusted| trusted[..] == leaf[..]) {
+            check_validity(leaf, now)?;
+        } else {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(self.trust.certificates.iter().cloned());
+            let all = self.algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, all)
+                .map_err(|error| clarify(error, leaf))?;
+        }
+        verify_server_name(&parsed, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trust.skip_verify {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trust.skip_verify {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which does not tell the user to trust it.
+fn clarify(error: Error, leaf: &[u8]) -> Error {
+    let is_self_signed_ca = x509_parser::parse_x509_certificate(leaf)
+        .is_ok_and(|(_, leaf)| leaf.is_ca() && leaf.subject() == leaf.issuer());
+    if is_self_signed_ca { CertificateError::UnknownIssuer.into() } else { error }
+}
+
+fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
+    let parsed = x509_parser::parse_x509_certificate(certificate);
+    let (_, parsed) = parsed.map_err(|_| CertificateError::BadEncoding)?;
+    let (validity, now) = (parsed.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    if now < validity.not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > validity.not_after.timestamp() { Err(CertificateError::Expired) } else { Ok(()) }
+}

@@ -1,0 +1,116 @@
+//! Resumable blob downloads, verified by size and digest.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use futures::TryStreamExt as _;
+use sha2::{Digest as _, Sha256};
+use tokio::io::AsyncWriteExt as _;
+
+use super::remote::Remote;
+use super::{PullError, blocking};
+use crate::manifest::Descriptor;
+use crate::reference::Digest;
+use crate::registry::{Endpoint, RegistryError};
+use crate::store::StoreError;
+
+impl Remote<'_> {
+    /// Downloads a layer to `path`, resuming a partial file. Any endpoint may continue what another has started.
+    pub(super) async fn download(&self, layer: &Descriptor, path: &Path) -> Result<(), PullError> {
+        self.any(|endpoint| self.download_from(endpoint, layer, path)).await.map(drop)
+    }
+
+    async fn download_from(
+        &self,
+        endpoint: &Endpoint,
+        layer: &Descriptor,
+        path: &Path,
+    ) -> Result<(), PullError> {
+        let mut is_resumed = path.exists();
+        loop {
+            let result = self.append(endpoint, layer, path).await;
+            if !matches!(result, Err(PullError::Digest { .. } | PullError::Invalid { .. })) {
+                return result;
+            }
+            let _ = std::fs::remove_file(path);
+            // After a resume, the corrupt bytes may have come from another endpoint: start over once.
+            if !std::mem::take(&mut is_resumed) {
+                return result;
+            }
+        }
+    }
+
+    async fn append(
+        &self,
+        endpoint: &Endpoint,
+        Descriptor { digest, size, .. }: &Descriptor,
+        path: &Path,
+    ) -> Result<(), PullError> {
+        let disk = |source| PullError::Disk {
+            reference: self.reference.to_string(),
+            source: StoreError::of("write the download", path)(source),
+        };
+        let partial = path.to_owned();
+        let (mut hash, mut length) = blocking(move || hash_file(&partial)).await.map_err(disk)?;
+        if length < *size || length == 0 {
+            let fetched = endpoint.blob_from(self.reference.repository(), digest.as_str(), length);
+            let mut fetched = fetched.await.map_err(|error| self.failed(error))?;
+            if fetched.offset != length {
+                (hash, length) = (Sha256::new(), 0);
+            }
+            let file = open_at(path.to_owned(), length).await.map_err(disk)?;
+            // Each unbuffered write would be a round trip to another thread.
+            let mut file = tokio::io::BufWriter::with_capacity(256 << 10, file);
+            let ended = loop {
+                let chunk = match fetched.body.try_next().await {
+                    Ok(Some(chunk)) => chunk,
+                    ended => break ended,
+                };
+                length += chunk.len() as u64;
+                if length > *size {
+                    return Err(self.invalid(format!(
+                        "layer {digest} is longer than the {size} bytes in its manifest"
+                    )));
+                }
+                hash.update(&chunk);
+                file.write_all(&chunk).await.map_err(disk)?;
+            };
+            file.flush().await.map_err(disk)?;
+            ended.map_err(|error| self.failed(error))?;
+        }
+        if length < *size {
+            let (place, what) = (endpoint.place(), format!("blob {digest}"));
+            let reason = format!("the download ended after {length} of {size} bytes");
+            return Err(self.failed(RegistryError::Connection { place, what, reason }));
+        }
+        self.verify("layer", digest, &Digest::from_bytes(&hash.finalize()))
+    }
+}
+
+async fn open_at(path: PathBuf, length: u64) -> io::Result<tokio::fs::File> {
+    let file = tokio::fs::OpenOptions::new().append(true).create(true).open(path).await?;
+    file.set_len(length).await?;
+    Ok(file)
+}
+
+/// The hash state and length of a file. A missing file counts as empty.
+pub(super) fn hash_file(path: &Path) -> io::Result<(Sha256, u64)> {
+    let mut hash = Sha256::new();
+    let mut length = 0;
+    let mut file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((hash, 0)),
+        Err(error) => return Err(error),
+    };
+    let mut buffer = vec![0; 256 << 10];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok((hash, length)),
+            read => {
+                hash.update(buffer.get(..read).unwrap_or_default());
+                length += read as u64;
+            }
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Reference resolution: from a tag or digest, through any nested indexes, to the manifest for one platform.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::remote::{Remote, Success};
+use super::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX, PullError};
+use crate::config::Platform;
+use crate::manifest::{ACCEPT, Configuration, DOCUMENTS_MAX, Document, Manifest};
+use crate::reference::Digest;
+use crate::registry::Endpoint;
+
+/// The manifest or index that a reference names.
+pub(super) struct Root {
+    /// The endpoint that resolved the reference.
+    pub(super) endpoint: Arc<Endpoint>,
+    pub(super) digest: Digest,
+    /// `None` if the caller already has the image.
+    bytes: Option<Bytes>,
+}
+
+/// The image for one platform.
+pub(super) struct Resolved {
+    pub(super) manifest_digest: Digest,
+    pub(super) manifest: Manifest,
+    pub(super) configuration: Configuration,
+    /// Every index, manifest and configuration that was read, starting with the root.
+    pub(super) documents: Vec<Bytes>,
+}
+
+impl Remote<'_> {
+    /// Finds the reference's digest, and drops faulty endpoints from the rest of the pull.
+    ///
+    /// `is_cached` reports whether the caller has an image and may use it. For any other image the endpoint must deliver the
+    /// manifest, because knowing a private image's digest must not grant access to it.
+    pub(super) async fn root(
+        &mut self,
+        is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
+    ) -> Result<Root, PullError> {
+        let Success { value: (digest, bytes), index, faulty } =
+            self.any(|endpoint| self.root_at(endpoint, is_cached)).await?;
+        let endpoint = Arc::clone(&self.endpoints[index]);
+        for index in faulty.into_iter().rev() {
+            self.endpoints.remove(index);
+        }
+        Ok(Root { endpoint, digest, bytes })
+    }
+
+    async fn root_at(
+        &self,
+        endpoint: &Endpoint,
+        is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
+    ) -> Result<(Digest, Option<Bytes>), PullError> {
+        let (repository, selector) = (self.reference.repository(), self.reference.selector());
+        let digest = match self.reference.digest() {
+            Some(digest) => Ok(Some(digest.clone())),
+            None => endpoint.tag_digest(repository, selector, ACCEPT).await,
+        };
+        if let Some(digest) = digest.map_err(|error| self.failed(error))?
+            && is_cached(endpoint, &digest)
+        {
+            return Ok((digest, None));
+        }
+        let bytes = self.manifest_at(endpoint, selector).await?;
+        Ok((Digest::of(&bytes), Some(bytes)))
+    }
+
+    /// Searches depth-first for the platform's manifest. An index entry without a platform is judged by its configuration.
+    pub(super) async fn resolve(
+        &self,
+        root: &Root,
+        platform: &Platform,
+    ) -> Result<Resolved, PullError> {
+        let (mut documents, mut available) = (Vec::new(), Vec::new());
+        let mut pending = vec![(root.digest.clone(), root.bytes.clone(), true)];
+        for _ in 0..DOCUMENTS_MAX {
+            let Some((digest, bytes, is_selected)) = pending.pop() else { break };
+            let bytes = match bytes {
+                Some(bytes) => bytes,
+                None => self.any(|at| self.manifest_at(at, digest.as_str())).await?.value,
+            };
+            documents.push(bytes.clone());
+            let manifest = match self.document(&bytes)? {
+                Document::Manifest(manifest) => manifest,
+                Document::Index(index) => {
+                    available.extend(index.platforms());
+                    for candidate in index.candidates(platform).into_iter().rev() {
+                        pending.push((candidate.clone(), None, index.has_platform(candidate)));
+                    }
+                    continue;
+                }
+            };
+            let bytes = self.any(|at| self.config_at(at, &manifest.config.digest)).await?.value;
+            let configuration = Configuration::read(&bytes).map_err(|reason| {
+                self.invalid(format!("its configuration cannot be read: {reason}"))
+            })?;
+            documents.push(bytes);
+            match configuration.check_platform(platform) {
+                Err(other) if !is_selected => available.push(other),
+                Ok(()) | Err(_) => {
+                    return Ok(Resolved {
+                        manifest_digest: digest,
+                        manifest,
+                        configuration,
+                        documents,
+                    });
+                }
+            }
+        }
+        if !pending.is_empty() {
+            let reason = format!("no image for {platform} in the first {DOCUMENTS_MAX} manifests");
+            return Err(self.invalid(reason));
+        }
+        let (reference, platform) = (self.reference.to_string(), platform.clone());
+        Err(PullError::Platform { reference, platform, available })
+    }
+
+    /// Fetches and validates a manifest or index, so that invalid content causes a fallback to the next endpoint.
+    async fn manifest_at(&self, endpoint: &Endpoint, selector: &str) -> Result<Bytes, PullError> {
+        let repository = self.reference.repository();
+        let bytes = endpoint.manifest(repository, selector, ACCEPT, MANIFEST_BYTES_MAX).await;
+        let bytes = bytes.map_err(|error| self.failed(error))?;
+        if let Ok(expected) = selector.parse() {
+            self.verify("manifest", &expected, &Digest::of(&bytes))?;
+        }
+        self.document(&bytes)?;
+        Ok(bytes)
+    }
+
+    async fn config_at(&self, endpoint: &Endpoint, digest: &Digest) -> Result<Bytes, PullError> {
+        let repository = self.reference.repository();
+        let bytes = endpoint.blob(repository, digest.as_str(), CONFIGURATION_BYTES_MAX).await;
+        let bytes = bytes.map_err(|error| self.failed(error))?;
+        self.verify("config", digest, &Digest::of(&bytes))?;
+        Ok(bytes)
+    }
+
+    fn document(&self, bytes: &[u8]) -> Result<Document, PullError> {
+        Document::read(bytes).map_err(|reason| self.invalid(format!("manifest: {reason}")))
+    }
+}

@@ -1,0 +1,248 @@
+//! HTTP transport for one endpoint: TLS settings, redirects and authorization.
+//!
+//! Each origin in a redirect chain is authorized separately. The password is used only for challenges from the endpoint itself;
+//! another origin gets an anonymous token from its own token server. A token is sent only to the origin that asked for it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use podium_tls::{Proxy, Trust};
+use reqwest::header::{HeaderMap, LOCATION, WWW_AUTHENTICATE};
+use reqwest::redirect::Policy;
+use reqwest::{Client, Method, Response, StatusCode, Url};
+
+use super::RegistryError;
+use super::auth::{Authorization, Challenge, Token, pull_scope};
+use crate::config::{Config, Credential, Mirror};
+
+/// A registry that does not accept a connection in this time is down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A registry that sends nothing for this long has hung. Slow links still send something.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit of Go's HTTP client.
+const REDIRECTS_MAX: usize = 10;
+/// Limit for error bodies and tokens.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+
+/// The connections and tokens of one endpoint, for one repository.
+pub(super) struct Transport {
+    pub(super) base: Url,
+    server: Mirror,
+    certificates: String,
+    proxy: Proxy,
+    /// For the endpoint's origin and for all others. Built on first use, because most fallback endpoints are never contacted.
+    clients: [OnceLock<Result<Client, String>>; 2],
+    /// By origin.
+    authorizations: Mutex<BTreeMap<String, Authorization>>,
+}
+
+/// The parts of a request that a redirect leaves unchanged.
+pub(super) struct Request<'a> {
+    pub(super) method: Method,
+    pub(super) headers: HeaderMap,
+    /// The requested object, for error messages.
+    pub(super) what: &'a str,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn get(what: &'a str) -> Self {
+        Self { method: Method::GET, headers: HeaderMap::new(), what }
+    }
+}
+
+impl Transport {
+    pub(super) fn new(config: &Config, server: &Mirror) -> Result<Self, RegistryError> {
+        let invalid = |reason| RegistryError::Configuration { place: server.url.clone(), reason };
+        let base = Url::parse(server.url.trim_end_matches('/'))
+            .map_err(|error| invalid(format!("not a URL: {error}")))?;
+        if !matches!(base.scheme(), "https" | "http") {
+            return Err(invalid("not an http or https URL".to_owned()));
+        }
+        Ok(Self {
+            base,
+            server: server.clone(),
+            certificates: config.certificates.clone(),
+            proxy: config.proxy.clone(),
+            clients: Default::default(),
+            authorizations: Mutex::default(),
+        })
+    }
+
+    /// The endpoint's URL without a trailing slash.
+    pub(super) fn place(&self) -> String {
+        self.base.as_str().trim_end_matches('/').to_owned()
+    }
+
+    /// Follows redirects, answering one challenge at each hop, and returns the last response whatever its status.
+    pub(super) async fn send(
+        &self,
+        request: &Request<'_>,
+        mut url: Url,
+    ) -> Result<Response, RegistryError> {
+        for _ in 0..=REDIRECTS_MAX {
+            let origin = url.origin().ascii_serialization();
+            let cached = self.authorizations().get(&origin).cloned();
+            let mut response = self.send_once(request, &url, cached.as_ref()).await?;
+            if response.status() == StatusCode::UNAUTHORIZED
+                && let Some(fresh) = self.authorize(&url, response.headers(), request.what).await?
+            {
+                self.authorizations().insert(origin, fresh.clone());
+                response = self.send_once(request, &url, Some(&fresh)).await?;
+            }
+            let Some(next) = redirect_target(&response) else { return Ok(response) };
+            url = next;
+        }
+        Err(self.unexpected(request.what, format!("more than {REDIRECTS_MAX} redirects")))
+    }
+
+    /// Turns an unsuccessful response into an error.
+    pub(super) async fn check(
+        &self,
+        response: Response,
+        what: &str,
+    ) -> Result<Response, RegistryError> {
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let (status, headers) = (response.status(), response.headers().clone());
+        let what = self.describe(what, response.url());
+        let body = self.read(response, SMALL_BYTES_MAX, &what).await.unwrap_or_default();
+        Err(RegistryError::from_response(self.place(), what, status, &headers, &body))
+    }
+
+    /// Reads a body of at most `limit` bytes.
+    pub(super) async fn read(
+        &self,
+        mut response: Response,
+        limit: usize,
+        what: &str,
+    ) -> Result<Bytes, RegistryError> {
+        let failed = |error| RegistryError::from_request(self.place(), what.into(), &error, false);
+        let mut bytes = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+            if bytes.len() + chunk.len() > limit {
+                return Err(self.unexpected(what, format!("it is longer than {limit} bytes")));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes.into())
+    }
+
+    pub(super) fn unexpected(&self, what: &str, reason: String) -> RegistryError {
+        RegistryError::Answer { place: self.place(), what: what.to_owned(), reason }
+    }
+
+    async fn send_once(
+        &self,
+        Request { method, headers, what }: &Request<'_>,
+        url: &Url,
+        authorization: Option<&Authorization>,
+    ) -> Result<Response, RegistryError> {
+        let request = self.client(url)?.request(method.clone(), url.clone());
+        let request = match authorization {
+            Some(Authorization::Basic(it)) => request.basic_auth(&it.username, Some(&it.password)),
+            Some(Authorization::Bearer(token)) => request.bearer_auth(token),
+            None => request,
+        };
+        request.headers(headers.clone()).send().await.map_err(|error| {
+            // A redirect's query may be a signature.
+            let (error, is_proxied) = (error.without_url(), self.proxy.intercept(url).is_some());
+            RegistryError::from_request(self.place(), self.describe(what, url), &error, is_proxied)
+        })
+    }
+
+    /// Answers the challenge of a 401 from `url`. Returns `None` if there is nothing to answer with.
+    async fn authorize(
+        &self,
+        url: &Url,
+        headers: &HeaderMap,
+        what: &str,
+    ) -> Result<Option<Authorization>, RegistryError> {
+        let username = self.server.username.clone().filter(|_| is_same_server(&self.base, url));
+        let password = self.server.password.clone().unwrap_or_default();
+        let basic =
+            username.map(|username| Authorization::Basic(Credential { username, password }));
+        let challenge = (headers.get_all(WWW_AUTHENTICATE).iter())
+            .filter_map(|header| Challenge::read(header.to_str().ok()?))
+            .min_by_key(|challenge| *challenge == Challenge::Basic);
+        let (realm, service, scope) = match challenge {
+            None => return Ok(None),
+            Some(Challenge::Basic) => return Ok(basic),
+            Some(Challenge::Bearer { realm, service, scope }) => (realm, service, scope),
+        };
+        let invalid = |why| self.unexpected(what, format!("token server {realm:?} is not {why}"));
+        let mut realm = url.join(&realm).map_err(|_| invalid("a URL"))?;
+        if realm.scheme() != "https" && url.scheme() == "https" {
+            return Err(invalid("https"));
+        }
+        let scope = scope.filter(|it| !it.is_empty()).or_else(|| pull_scope(url.path()));
+        let scopes = scope.as_deref().unwrap_or_default().split_whitespace();
+        realm.query_pairs_mut().extend_pairs(scopes.map(|scope| ("scope", scope)));
+        realm.query_pairs_mut().extend_pairs(service.map(|service| ("service", service)));
+        Ok(Some(Authorization::Bearer(self.token(&realm, basic.as_ref(), what).await?)))
+    }
+
+    async fn token(
+        &self,
+        realm: &Url,
+        basic: Option<&Authorization>,
+        what: &str,
+    ) -> Result<String, RegistryError> {
+        let request = Request::get(what);
+        let mut response = self.send_once(&request, realm, basic).await?;
+        for _ in 0..REDIRECTS_MAX {
+            let Some(url) = redirect_target(&response) else { break };
+            let basic = basic.filter(|_| is_same_server(realm, &url));
+            response = self.send_once(&request, &url, basic).await?;
+        }
+        let body = self.read(self.check(response, what).await?, SMALL_BYTES_MAX, what).await?;
+        let token = serde_json::from_slice::<Token>(&body).ok().and_then(Token::value);
+        token.ok_or_else(|| self.unexpected(what, "the token server sent no token".to_owned()))
+    }
+
+    /// An endpoint's own CA replaces the public ones for that endpoint only: its token server and blob storage may use either.
+    fn client(&self, url: &Url) -> Result<&Client, RegistryError> {
+        let ca = self.server.ca.as_deref();
+        let pinned = ca.filter(|_| is_same_server(&self.base, url));
+        let client = self.clients[usize::from(pinned.is_none())].get_or_init(|| {
+            let trust = match pinned {
+                _ if self.server.skip_verify => Trust::skip_verify(),
+                Some(ca) => Trust::only(ca).map_err(|error| error.to_string())?,
+                None => Trust::system().and(&self.certificates).and(ca.unwrap_or_default()),
+            };
+            let client = podium_tls::http_client(trust, &self.proxy).redirect(Policy::none());
+            let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
+            client.build().map_err(|error| error.to_string())
+        });
+        client.as_ref().map_err(|reason| RegistryError::Configuration {
+            place: self.place(),
+            reason: reason.clone(),
+        })
+    }
+
+    /// Names the server that failed if it is not the endpoint: firewalls often allow a registry but not its CDN.
+    fn describe(&self, what: &str, url: &Url) -> String {
+        if url.origin() == self.base.origin() {
+            return what.to_owned();
+        }
+        format!("{what} (at {})", url.origin().ascii_serialization())
+    }
+
+    fn authorizations(&self) -> MutexGuard<'_, BTreeMap<String, Authorization>> {
+        self.authorizations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether `url` has the origin of `base`, or is its upgrade to HTTPS.
+fn is_same_server(base: &Url, url: &Url) -> bool {
+    (url.host_str(), url.port()) == (base.host_str(), base.port())
+        && [base.scheme(), "https"].contains(&url.scheme())
+}
+
+fn redirect_target(response: &Response) -> Option<Url> {
+    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+    let url = response.url().join(location?.to_str().ok()?).ok();
+    url.filter(|url| matches!(url.scheme(), "https" | "http"))
+}
