@@ -1,17 +1,22 @@
 //! A folder of a bucket, at a server that speaks S3. Each key has one of its own, so nothing is ever removed by who cannot read it.
 //!
 //! Four requests are used: `PutObject`, `GetObject`, `DeleteObject` and `ListObjectsV2`, signed in their query (Signature Version 4).
+//! Uploads carry `Content-MD5`, which buckets with Object Lock require. Deletes name no version, so in such a bucket they add a delete
+//! marker and the locked data stays.
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use md5::{Digest as _, Md5};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
-use reqwest::{Method, StatusCode, Url};
-use rusty_s3::actions::ListObjectsV2;
+use reqwest::{RequestBuilder, StatusCode, Url};
+use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action as _, UrlStyle};
 
-use crate::error::BackupError;
+use crate::error::{BackupError, aside};
 use crate::format::OBJECT_BYTES_MAX;
 use crate::key::Key;
 use crate::shelf::{Shelf, Sink};
@@ -23,6 +28,7 @@ const PAUSES: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
 /// A thousand names each: a list that goes on behind ten terabytes of chunks is taken to have no end.
 const PAGES_MAX: usize = 10_000;
+const CONTENT_MD5: &str = "content-md5";
 
 /// See the module.
 #[derive(Debug)]
@@ -69,7 +75,7 @@ impl Bucket {
     pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
         let path = self.path(name);
         let url = self.bucket.delete_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
-        match self.attempt(Method::DELETE, url, Bytes::new()).await? {
+        match attempt(self.client.delete(url)).await? {
             (StatusCode::NOT_FOUND, _) => Ok(()),
             answer => accepted(name, answer).map(drop),
         }
@@ -77,31 +83,6 @@ impl Bucket {
 
     fn path(&self, name: &str) -> String {
         format!("{}{name}", self.folder)
-    }
-
-    async fn ask(&self, method: Method, url: Url, body: Bytes) -> Result<Answer, BackupError> {
-        let may_pass = |status: &StatusCode| status.is_server_error() || status.as_u16() == 429;
-        for pause in PAUSES {
-            match self.attempt(method.clone(), url.clone(), body.clone()).await {
-                Ok(answer) if !may_pass(&answer.0) => return Ok(answer),
-                Ok(_) | Err(_) => tokio::time::sleep(pause).await,
-            }
-        }
-        self.attempt(method, url, body).await
-    }
-
-    async fn attempt(&self, method: Method, url: Url, body: Bytes) -> Result<Answer, BackupError> {
-        // With its signature, the address is as good as a password.
-        let unreached = |error: reqwest::Error| BackupError::Unreached(error.without_url());
-        let request = self.client.request(method, url).body(body).timeout(Self::REQUEST_LIMIT);
-        let (mut answer, mut body) = (request.send().await.map_err(unreached)?, Vec::new());
-        while let Some(part) = answer.chunk().await.map_err(unreached)? {
-            if body.len() + part.len() > OBJECT_BYTES_MAX {
-                return Err(BackupError::Bucket("gives an answer without end".to_owned()));
-            }
-            body.extend_from_slice(&part);
-        }
-        Ok((answer.status(), body))
     }
 
     fn listing(&self, prefix: &str, token: Option<String>) -> Url {
@@ -115,6 +96,44 @@ impl Bucket {
 }
 
 type Answer = (StatusCode, Vec<u8>);
+
+async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<Answer, BackupError> {
+    let is_transient = |status: &StatusCode| status.is_server_error() || status.as_u16() == 429;
+    for pause in PAUSES {
+        match attempt(request()).await {
+            Ok(answer) if !is_transient(&answer.0) => return Ok(answer),
+            Ok(_) | Err(_) => tokio::time::sleep(pause).await,
+        }
+    }
+    attempt(request()).await
+}
+
+async fn attempt(request: RequestBuilder) -> Result<Answer, BackupError> {
+    // A presigned URL is a credential.
+    let unreached = |error: reqwest::Error| BackupError::Unreached(error.without_url());
+    let mut response = request.timeout(Bucket::REQUEST_LIMIT).send().await.map_err(unreached)?;
+    let mut body = Vec::new();
+    while let Some(part) = response.chunk().await.map_err(unreached)? {
+        if body.len() + part.len() > OBJECT_BYTES_MAX {
+            return Err(BackupError::Bucket(format!("sent more than {OBJECT_BYTES_MAX} bytes")));
+        }
+        body.extend_from_slice(&part);
+    }
+    Ok((response.status(), body))
+}
+
+/// Parses a listing in any default XML namespace. The parser requires Amazon's, but Google Cloud Storage uses another and some
+/// servers use none, so the root element's start tag is replaced.
+fn parse_listing(body: &[u8]) -> Result<ListObjectsV2Response, BackupError> {
+    let invalid = |why: String| BackupError::Bucket(format!("sent an invalid listing: {why}"));
+    let text = String::from_utf8_lossy(body);
+    let (_, content) = (text.split_once("<ListBucketResult").and_then(|it| it.1.split_once('>')))
+        .ok_or_else(|| {
+        invalid("no ListBucketResult; check that the endpoint is the S3 API".into())
+    })?;
+    let root = r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#;
+    ListObjectsV2::parse_response(&[root, content].concat()).map_err(|it| invalid(it.to_string()))
+}
 
 /// Of a refusal, only the code is told: the rest may quote the request.
 fn accepted(name: &str, (status, body): Answer) -> Result<Vec<u8>, BackupError> {
@@ -135,10 +154,9 @@ impl Shelf for Bucket {
         Box::pin(async move {
             let (mut names, mut token) = (Vec::new(), None);
             for _ in 0..PAGES_MAX {
-                let answer = self.ask(Method::GET, self.listing(prefix, token), Bytes::new());
-                let body = accepted(prefix, answer.await?)?;
-                let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body))
-                    .map_err(|_| BackupError::Bucket("gives no list that can be read".into()))?;
+                let url = self.listing(prefix, token);
+                let answer = with_retries(|| self.client.get(url.clone())).await?;
+                let page = parse_listing(&accepted(prefix, answer)?)?;
                 let own = page.contents.iter().filter_map(|it| it.key.strip_prefix(&self.folder));
                 names.extend(own.map(str::to_owned));
                 token = page.next_continuation_token;
@@ -153,16 +171,24 @@ impl Shelf for Bucket {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
         let path = self.path(name);
         let url = self.bucket.get_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
-        Box::pin(async move { accepted(name, self.ask(Method::GET, url, Bytes::new()).await?) })
+        Box::pin(
+            async move { accepted(name, with_retries(|| self.client.get(url.clone())).await?) },
+        )
     }
 }
 
 impl Sink for Bucket {
     fn put<'a>(&'a self, name: &'a str, sealed: Vec<u8>) -> BoxFuture<'a, Result<(), BackupError>> {
         let path = self.path(name);
-        let url = self.bucket.put_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
         Box::pin(async move {
-            accepted(name, self.ask(Method::PUT, url, sealed.into()).await?).map(drop)
+            let hash = move || Ok((STANDARD.encode(Md5::digest(&sealed)), Bytes::from(sealed)));
+            let (checksum, body) = aside(hash).await?;
+            let mut put = self.bucket.put_object(Some(&self.credentials), &path);
+            put.headers_mut().insert(CONTENT_MD5, checksum.as_str());
+            let url = put.sign(SIGNED_FOR);
+            let request =
+                || self.client.put(url.clone()).header(CONTENT_MD5, &checksum).body(body.clone());
+            accepted(name, with_retries(request).await?).map(drop)
         })
     }
 }

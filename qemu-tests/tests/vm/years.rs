@@ -3,6 +3,7 @@
 
 mod authority;
 mod backup;
+mod extended;
 mod joining;
 mod rest;
 

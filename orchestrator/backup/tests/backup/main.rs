@@ -1,5 +1,7 @@
 //! Backups from the writer to the reader: through a bucket that checks signatures, and through a file.
 
+mod extended;
+mod minio;
 mod s3;
 
 use std::collections::BTreeMap;
@@ -10,6 +12,7 @@ use futures::TryStreamExt as _;
 use podium_backup::archive::{self, Archive};
 use podium_backup::format::{CHUNK_BYTES, Records, Root, Volume};
 use podium_backup::{BackupError, Bucket, Index, Key, Reader, Writer, surplus};
+use podium_tls::{Proxy, Trust};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
 const MIB: u64 = CHUNK_BYTES as u64;
@@ -78,7 +81,6 @@ struct Place {
 
 impl Place {
     fn new(secret: &str) -> Self {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let (key, server) = (Key::new([1; 32]), s3::Server::start().expect("a server"));
         let at = BackupBucket {
             endpoint: format!("http://{}", server.address),
@@ -87,11 +89,7 @@ impl Place {
             region: "us-east-1".into(),
             ..BackupBucket::default()
         };
-        let tls =
-            rustls::ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty());
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            .tls_backend_preconfigured(tls.with_no_client_auth());
+        let client = podium_tls::http_client(Trust::default(), &Proxy::default());
         let access = (s3::ACCESS_KEY.to_owned(), secret.to_owned());
         let bucket =
             Bucket::new(client.build().expect("a client"), &at, access, &key).expect("a bucket");

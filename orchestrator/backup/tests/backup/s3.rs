@@ -16,6 +16,12 @@ pub(crate) const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 const PAGE: usize = 7;
 /// One request in so many is asked to come again.
 const BUSY: u64 = 23;
+/// Listings use these in turn: Amazon's, Google Cloud Storage's, and none.
+const NAMESPACES: [&str; 3] = [
+    r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#,
+    " xmlns='http://doc.s3.amazonaws.com/2006-03-01'",
+    "",
+];
 
 #[derive(Default)]
 struct Stored {
@@ -67,20 +73,27 @@ impl Server {
             let (Some(method), Some(target)) = (first.next(), first.next()) else { return Ok(()) };
             let mut body = vec![0; header("content-length").parse().unwrap_or(0)];
             stream.read_exact(&mut body)?;
-            let (status, body) = self.answer(method, target, header("host"), body);
+            let (status, body) =
+                self.answer(method, target, [header("host"), header("content-md5")], body);
             let head = format!("HTTP/1.1 {status} -\r\nContent-Length: {}\r\n\r\n", body.len());
             stream.get_mut().write_all(&[head.as_bytes(), &body].concat())?;
         }
     }
 
-    fn answer(&self, method: &str, target: &str, host: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
+    fn answer(
+        &self,
+        method: &str,
+        target: &str,
+        [host, md5]: [&str; 2],
+        body: Vec<u8>,
+    ) -> (u16, Vec<u8>) {
         let refuse = |status, code: &str| {
             (status, format!("<Error><Code>{code}</Code></Error>").into_bytes())
         };
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query: BTreeMap<&str, &str> =
             query.split('&').filter_map(|it| it.split_once('=')).collect();
-        if signature(method, path, &query, host).as_deref()
+        if signature(method, path, &query, [host, md5]).as_deref()
             != Some(query.get("X-Amz-Signature").unwrap_or(&""))
         {
             return refuse(403, "SignatureDoesNotMatch");
@@ -90,11 +103,13 @@ impl Server {
         stored.requests += 1;
         match method {
             "GET" | "PUT" if stored.requests.is_multiple_of(BUSY) => refuse(503, "SlowDown"),
-            "GET" if key.is_empty() => (200, list(&stored.objects, &query).into_bytes()),
+            "GET" if key.is_empty() => (200, list(&stored, &query).into_bytes()),
             "GET" => stored
                 .objects
                 .get(key)
                 .map_or_else(|| refuse(404, "NoSuchKey"), |it| (200, it.clone())),
+            // As with Object Lock.
+            "PUT" if md5.is_empty() => refuse(400, "InvalidRequest"),
             "PUT" => {
                 stored.objects.insert(key.to_owned(), body);
                 (200, Vec::new())
@@ -108,7 +123,7 @@ impl Server {
     }
 }
 
-fn list(objects: &BTreeMap<String, Vec<u8>>, query: &BTreeMap<&str, &str>) -> String {
+fn list(Stored { objects, requests }: &Stored, query: &BTreeMap<&str, &str>) -> String {
     let value = |name: &str| query.get(name).unwrap_or(&"").replace("%2F", "/");
     let (prefix, after) = (value("prefix"), value("continuation-token"));
     let keys: Vec<&String> = objects
@@ -122,6 +137,7 @@ fn list(objects: &BTreeMap<String, Vec<u8>>, query: &BTreeMap<&str, &str>) -> St
         )
     };
     let entries: Vec<String> = keys.iter().take(PAGE).map(entry).collect();
+    let namespace = NAMESPACES[*requests as usize % NAMESPACES.len()];
     let more = match keys.len() > PAGE {
         true => format!(
             "<IsTruncated>true</IsTruncated><NextContinuationToken>{}</NextContinuationToken>",
@@ -130,12 +146,17 @@ fn list(objects: &BTreeMap<String, Vec<u8>>, query: &BTreeMap<&str, &str>) -> St
         false => "<IsTruncated>false</IsTruncated>".to_owned(),
     };
     format!(
-        r#"<?xml version="1.0" encoding="UTF-8"?><ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><Name>backups</Name>{more}{}</ListBucketResult>"#,
+        r#"<?xml version="1.0" encoding="UTF-8"?><ListBucketResult{namespace}><Name>backups</Name>{more}{}</ListBucketResult>"#,
         entries.concat()
     )
 }
 
-fn signature(method: &str, path: &str, query: &BTreeMap<&str, &str>, host: &str) -> Option<String> {
+fn signature(
+    method: &str,
+    path: &str,
+    query: &BTreeMap<&str, &str>,
+    [host, md5]: [&str; 2],
+) -> Option<String> {
     let hex =
         |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
     let time = query.get("X-Amz-Date")?;
@@ -144,8 +165,11 @@ fn signature(method: &str, path: &str, query: &BTreeMap<&str, &str>, host: &str)
         .then_some(())?;
     let signed = query.iter().filter(|it| *it.0 != "X-Amz-Signature");
     let signed: Vec<String> = signed.map(|(name, value)| format!("{name}={value}")).collect();
-    let request =
-        format!("{method}\n{path}\n{}\nhost:{host}\n\nhost\nUNSIGNED-PAYLOAD", signed.join("&"));
+    let headers = match md5 {
+        "" => format!("host:{host}\n\nhost"),
+        md5 => format!("content-md5:{md5}\nhost:{host}\n\ncontent-md5;host"),
+    };
+    let request = format!("{method}\n{path}\n{}\n{headers}\nUNSIGNED-PAYLOAD", signed.join("&"));
     let text = format!(
         "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
         hex(digest(&SHA256, request.as_bytes()).as_ref())

@@ -1,0 +1,103 @@
+//! MinIO on loopback, with a self-signed certificate and the bucket `backups` under Object Lock. The VM tests use it too.
+//!
+//! The server is conda-forge's `minio-server`, installed into `.podium/cache` on first use, unless `minio` is on the `PATH`.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+pub(crate) const ACCESS_KEY: &str = "podium";
+pub(crate) const SECRET: &str = "podium-test-secret";
+const RETENTION: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+    <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+
+/// Stops the server when dropped.
+pub(crate) struct Minio {
+    pub(crate) address: SocketAddr,
+    /// A PEM file.
+    pub(crate) certificate: PathBuf,
+    process: Child,
+    _directory: tempfile::TempDir,
+}
+
+impl Minio {
+    /// `names` is the certificate's `subjectAltName`, and must include `IP:127.0.0.1`.
+    pub(crate) fn start(names: &str) -> Self {
+        let (mut command, directory) = (Command::new(executable()), tempfile::tempdir().unwrap());
+        let request = format!(
+            "req -x509 -newkey rsa:2048 -nodes -subj /CN=minio -addext subjectAltName={names} -keyout private.key -out public.crt"
+        );
+        run(Command::new("openssl").args(request.split(' ')).current_dir(&directory));
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        command
+            .args([
+                "server",
+                "data",
+                "--quiet",
+                "--certs-dir",
+                ".",
+                "--address",
+                &address.to_string(),
+            ])
+            .envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET)])
+            .envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")])
+            .current_dir(&directory)
+            .stdout(Stdio::null());
+        let certificate = directory.path().join("public.crt");
+        let minio =
+            Self { address, certificate, process: command.spawn().unwrap(), _directory: directory };
+        minio.request("", &["-XPUT", "-H", "x-amz-bucket-object-lock-enabled: true"]);
+        minio.request("?object-lock=", &["-XPUT", "-H", "content-type: text/xml", "-d", RETENTION]);
+        minio
+    }
+
+    /// Counts the stored versions and the delete markers among the backups' root objects.
+    pub(crate) fn root_versions(&self) -> [usize; 2] {
+        let listing = self.request("?versions=", &[]);
+        let is_root = |entry: &&str| entry.split("</Key>").next().unwrap().contains("/backups/");
+        ["<Version>", "<DeleteMarker>"]
+            .map(|tag| listing.split(tag).skip(1).filter(is_root).count())
+    }
+
+    /// Sends a signed request for the bucket, retrying while the server starts.
+    pub(crate) fn request(&self, path: &str, options: &[&str]) -> String {
+        let common = "-sS --fail-with-body --noproxy * --retry 60 --retry-delay 1 --retry-connrefused \
+            --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD --cacert";
+        run(Command::new("curl")
+            .args(common.split(' '))
+            .arg(&self.certificate)
+            .args(["--user", &format!("{ACCESS_KEY}:{SECRET}")])
+            .args(options)
+            .arg(format!("https://{}/backups{path}", self.address)))
+    }
+}
+
+impl Drop for Minio {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn executable() -> PathBuf {
+    if Command::new("minio").arg("--version").output().is_ok() {
+        return "minio".into();
+    }
+    let mut parents = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let cache = parents.find(|it| it.join("Cargo.lock").exists()).unwrap().join(".podium/cache");
+    std::fs::create_dir_all(&cache).unwrap();
+    let lock = std::fs::File::create(cache.join("minio.lock")).unwrap();
+    lock.lock().unwrap();
+    let executable = cache.join("minio/bin/minio");
+    if !executable.exists() {
+        let install = ["create", "-qy", "-c", "conda-forge", "minio-server", "-p"];
+        run(Command::new("micromamba").args(install).arg(cache.join("minio")));
+    }
+    executable
+}
+
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
