@@ -29,6 +29,8 @@
 //! Crash-only: this process may be killed at any instruction. What it needs again is in the store, in STATE, in the shims
 //! and in the kernel; PID 1 starts it anew.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod addresses;
 mod announce;
 mod authority;
@@ -67,6 +69,7 @@ mod os;
 mod overlay;
 mod pod_certificates;
 mod prover;
+mod quarantine;
 mod recovery;
 mod references;
 mod register;
@@ -116,6 +119,7 @@ static KERNEL_LOG: Voice = Voice::new("node");
 
 fn main() -> ExitCode {
     stderr::abort_on_panic();
+    podium_types::containment::install(quarantine::log);
     if std::env::args().nth(1).as_deref() == Some(podium_cel::ROLE) {
         return podium_cel::serve();
     }

@@ -92,7 +92,8 @@ impl Service {
         };
         let body = web::body(request, BYTES_MAX).await?.unwrap_or_default();
         let body = if self.is_base64 { STANDARD.decode(body.trim_ascii())? } else { body };
-        Ok(Some(podium_init::config::text_from_bytes(&body)?).filter(|text| !text.trim().is_empty()))
+        Ok(Some(podium_init::config::text_from_bytes(&body)?)
+            .filter(|text| !text.trim().is_empty()))
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
                 stream.write_all(answer.as_bytes()).await.expect("an answer");
             }
         });
-        let client = web::client("").expect("a client");
+        let client = web::client(web::trust(None)).expect("a client");
         let [amazon, _, google, azure, oracle, _, hetzner, _] = SERVICES;
         let given = Some(Some("a: b".to_owned()));
         for (service, expected) in [
