@@ -66,8 +66,8 @@ pub(super) fn parse(yaml: &str, outline: &Outline) -> Result<Document, Problem> 
     if let Some(line) = outline.document_lines().nth(1) {
         return Err(several(Some(line)));
     }
-    let mut documents: Vec<Document> =
-        serde_saphyr::from_multiple(yaml).map_err(|error| problem(&error, outline))?;
+    let mut documents: Vec<Document> = serde_saphyr::from_multiple(yaml)
+        .map_err(|error| with_space_hint(problem(&error, outline), yaml))?;
     let document = documents.pop().ok_or_else(|| whole_file(None, "is empty"))?;
     if documents.is_empty() { Ok(document) } else { Err(several(None)) }
 }
@@ -113,6 +113,15 @@ pub(super) fn problem(error: &Error, outline: &Outline) -> Problem {
         _ => (nearest, "has an unsupported YAML tag or type; quote the value if it is text".into()),
     };
     Problem { field, line, reason }
+}
+
+/// Text copied from a web page often has non-breaking spaces, which look like spaces but are not spaces to YAML.
+fn with_space_hint(mut problem: Problem, yaml: &str) -> Problem {
+    if let Some((number, _)) = (1_u32..).zip(yaml.lines()).find(|(_, it)| it.contains('\u{a0}')) {
+        let hint = format!("; line {number} has a non-breaking space, replace it with a space");
+        problem.reason.push_str(&hint);
+    }
+    problem
 }
 
 fn example(field: &str) -> Option<&'static str> {

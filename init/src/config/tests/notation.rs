@@ -171,6 +171,7 @@ fn structural_errors_name_field_line_and_expected_form() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_refused("---\nkind: Pod", "the document (line 9): is followed by a second");
+    assert!(problems(&with("machine:\u{a0}{}"))[0].contains("line 8 has a non-breaking space"));
     assert_eq!(problems("# nothing\n"), ["the document: is empty"]);
     assert_eq!(problems(&GOOD.replace("kind: MachineConfig\n", "")), ["kind (line 1): is missing"]);
 }
