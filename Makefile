@@ -199,6 +199,7 @@ vm: test-deps
 
 # All that the gate has no time for, or only for less of.
 long: simulator image test-deps
+	$(call install,buildah mmdebstrap)
 	PODIUM=$(PODIUM) PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + (binary(=vm) & test(/^kills::/))'
 	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
 

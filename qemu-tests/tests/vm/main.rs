@@ -1,6 +1,7 @@
 //! Scenarios that boot the shipped image in QEMU. They share one executable to save compile and link time.
 
 mod boot;
+mod builders;
 mod bundle;
 mod clients;
 mod disks;

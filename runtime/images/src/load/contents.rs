@@ -251,6 +251,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn search_follows_nested_indexes_and_checks_undeclared_platforms() {
+        use serde_json::{Value, json};
+        let mut builder = tar::Builder::new(tempfile::tempfile().unwrap());
+        let mut put = |document: Value| {
+            let text = document.to_string();
+            let (digest, mut header) = (Digest::of(text.as_bytes()), tar::Header::new_gnu());
+            header.set_size(text.len() as u64);
+            builder.append_data(&mut header, path(&digest), text.as_bytes()).unwrap();
+            json!({"digest": digest, "size": text.len()})
+        };
+        let manifests = ["s390x", "amd64"].map(|architecture| {
+            let config = put(json!({"os": "linux", "architecture": architecture}));
+            put(json!({"config": config}))
+        });
+        let inner = put(json!({"manifests": manifests}));
+        let outer = put(json!({"manifests": [inner]}));
+        let archive = Archive::open(builder.into_inner().unwrap()).unwrap();
+        let find = |architecture: &str| {
+            let platform = Platform { architecture: architecture.into(), ..Platform::host() };
+            let found =
+                search(&archive, outer["digest"].as_str().unwrap().parse().unwrap(), &platform);
+            found.map(|found| json!(found.manifest)).map_err(|error| error.to_string())
+        };
+        assert_eq!(find("amd64").unwrap(), manifests[1]["digest"]);
+        assert_eq!(
+            find("arm64").unwrap_err(),
+            "it is made for linux/s390x, linux/amd64, not for linux/arm64"
+        );
+    }
+
+    #[test]
     fn too_many_layers_are_refused_before_names_are_given_out() {
         let with = |count: usize| {
             let layers = vec![""; count];

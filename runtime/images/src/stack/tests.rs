@@ -344,3 +344,12 @@ fn older_layer_with_implied_parents_is_kept_but_not_reused() {
     assert!(fixture.mount(&layers).path("usr/x").exists());
     assert!(fixture.store.has_whole(&id).unwrap());
 }
+
+#[test]
+fn checksum_of_a_layer_without_holes_is_stable() {
+    let fixture = Fixture::new();
+    let ids = fixture.unpack(&[Layer::new().file("x", &"\0".repeat(100_000)).bytes()]);
+    let sum = fs::read_to_string(fixture.path("store/sums").join(ids[0].hex())).unwrap();
+    // With another value, an upgrade or a rollback would discard every stored layer.
+    assert_eq!(sum, r#""sha256:dd0452e20f52f9995fe06b44b92ef24b93b2451cf4ff0d7862f5cc50ac220d6d""#);
+}
