@@ -78,7 +78,7 @@ pub struct Cluster {
     /// YAML documents, as a text: what the cluster makes when it has formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifests: Option<String>,
-    /// What objects may take in the memory of each voter; 48 if left out.
+    /// The store's quota in MiB; derived from the voters' memory if left out.
     #[serde(default, rename = "storeMiB", skip_serializing_if = "Option::is_none")]
     pub store_mib: Option<u32>,
     /// The most machines that vote in the store; three, and five from five machines on, if left out.
@@ -99,6 +99,9 @@ pub struct Cluster {
     /// `external` if a cloud's controller-manager runs in the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud_provider: Option<String>,
+    /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over; 5 to 3600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_eviction_seconds: Option<u32>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -124,11 +127,23 @@ pub struct Netboot {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Registry {
-    /// The host in image references.
+    /// The host in image references, or `*` for mirrors of every registry without an entry.
     pub host: String,
     /// Asked before the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
+    /// Use only the mirrors, never the host itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip_fallback: Option<bool>,
+    /// PEM certificates to trust for the host itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// Contact the host itself over HTTP instead of HTTPS.
+    #[serde(default, rename = "plainHTTP", skip_serializing_if = "Option::is_none")]
+    pub plain_http: Option<bool>,
+    /// Accept any TLS certificate from the host itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub insecure_skip_verify: Option<bool>,
 }
 
 /// One of `imageSignatures:`
@@ -151,7 +166,7 @@ pub struct ImageSignatures {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Mirror {
-    /// `https://host[:port]`.
+    /// `http[s]://host[:port][/path]`.
     pub url: String,
     /// PEM certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -162,6 +177,12 @@ pub struct Mirror {
     /// With `username`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// Accept any TLS certificate from this mirror.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub insecure_skip_verify: Option<bool>,
+    /// Use the URL's path as the API root and do not append `/v2`, as for `https://harbor.example/v2/proxy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub override_path: Option<bool>,
 }
 
 impl std::fmt::Debug for Mirror {
@@ -186,6 +207,14 @@ pub struct Timings {
 pub struct WriteError(#[source] serde_saphyr::ser::Error);
 
 impl Document {
+    /// Reads the document's structure without checking its values.
+    ///
+    /// # Errors
+    /// The first syntax error, unknown or missing key, or value of the wrong type.
+    pub fn from_yaml(yaml: &str) -> Result<Self, Problem> {
+        super::yaml::parse(yaml, &Outline::of(yaml))
+    }
+
     /// The document as YAML that [`super::decode`] reads back.
     ///
     /// # Errors
@@ -198,7 +227,7 @@ impl Document {
 /// The config for a machine that was booted by one with this config, which is found at `peer`: it joins, as a worker.
 /// None if the config boots nobody.
 pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
-    let own = parse(yaml, &Outline::of(yaml)).ok()?;
+    let own = Document::from_yaml(yaml).ok()?;
     let machine = Machine { hostname: Some(name.to_owned()), ..own.netboot?.machine };
     let mut cluster = Cluster {
         voter_token: None,
@@ -211,60 +240,4 @@ pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Do
         cluster.peers.push(peer.to_string());
     }
     Some(Document { cluster, machine: Some(machine), netboot: None, ..own })
-}
-
-/// Reads the shape; the first thing that does not fit is the problem.
-pub(super) fn parse(yaml: &str, outline: &Outline) -> Result<Document, Problem> {
-    serde_saphyr::from_str::<Document>(yaml).map_err(|error| problem(&error, outline))
-}
-
-/// Turns the decoder's error into the words of this module: field, line, reason.
-fn problem(error: &serde_saphyr::Error, outline: &Outline) -> Problem {
-    use serde_saphyr::Error;
-    let error = error.without_snippet();
-    let line = error
-        .location()
-        .and_then(|location| u32::try_from(location.line()).ok())
-        .filter(|line| *line > 0);
-    let at = line.map(|line| outline.path_at(line)).unwrap_or_default();
-    if let Error::SerdeMissingField { field, .. } = error {
-        let parent = outline.parent_of_missing(&at);
-        let line = outline.line_of(&parent).or(line);
-        return Problem { field: under(&parent, field), line, reason: "is missing".to_owned() };
-    }
-    let (field, reason) = match error {
-        Error::SerdeUnknownField { field, expected, .. } => (
-            under(&outline.parent_for(&at, field), field),
-            format!("unknown key; known here: {}", expected.join(", ")),
-        ),
-        Error::SerdeInvalidType { unexpected, expected, .. } => {
-            (at, format!("expected {expected}, found {unexpected}"))
-        }
-        Error::SerdeInvalidValue { unexpected, expected, .. } => {
-            (at, format!("expected {expected}, found {unexpected}"))
-        }
-        Error::InvalidScalar { ty, .. } => (at, format!("must be {}", meaning(ty))),
-        other => (at, first_line(&other.to_string())),
-    };
-    Problem { field, line, reason }
-}
-
-/// What a scalar type is called by people who write YAML.
-fn meaning(scalar: &str) -> &str {
-    match scalar {
-        "u32" | "u16" => "a whole number",
-        "bool" => "true or false",
-        other => other,
-    }
-}
-
-fn under(parent: &str, field: &str) -> String {
-    if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") }
-}
-
-/// The decoder explains itself over several lines and repeats the place, which the problem already names.
-fn first_line(text: &str) -> String {
-    let line = text.lines().next().unwrap_or(text);
-    let end = line.find(" at line ").unwrap_or(line.len());
-    line.get(..end).unwrap_or(line).to_owned()
 }

@@ -3,6 +3,7 @@
 use super::*;
 
 mod machine;
+mod notation;
 
 const GOOD: &str = "\
 apiVersion: podium.dev/v1
@@ -87,7 +88,7 @@ fn an_unknown_key_in_a_list_is_named_with_its_index() {
     assert_eq!(
         replaced("        username: podium\n", "        user: podium\n"),
         [
-            "registries[0].mirrors[0].user (line 19): unknown key; known here: url, ca, username, password"
+            "registries[0].mirrors[0].user (line 19): unknown key; known here: url, ca, username, password, insecureSkipVerify, overridePath"
         ]
     );
 }
@@ -122,7 +123,7 @@ fn a_short_token_is_refused_without_being_shown() {
 fn a_value_of_the_wrong_type_is_named() {
     assert_eq!(
         replaced("expect: 1", "expect: many"),
-        ["cluster.expect (line 7): must be a whole number"]
+        ["cluster.expect (line 7): must be a whole number in the field's range, without a unit"]
     );
 }
 
@@ -148,8 +149,8 @@ fn all_bad_values_are_reported_together() {
 #[test]
 fn overlapping_ranges_are_refused() {
     assert_eq!(
-        replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.0.0.0/8\n"),
-        ["cluster.serviceCIDR (line 3): 10.96.0.0/16 overlaps podCIDR 10.0.0.0/8"]
+        replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.64.0.0/10\n"),
+        ["cluster.serviceCIDR (line 3): 10.96.0.0/16 overlaps podCIDR 10.64.0.0/10"]
     );
     assert_eq!(
         replaced("  expect: 1\n", "  expect: 1\n  podCIDR: 10.244.1.0/16\n"),
@@ -180,7 +181,7 @@ fn other_machines_are_listed_by_address() {
 fn the_store_has_a_limit_that_can_be_set() {
     let large = GOOD.replace("  expect: 1\n", "  expect: 1\n  storeMiB: 512\n");
     let limit = |yaml| decode(yaml).expect("a good document").cluster.store_mib;
-    assert_eq!((limit(GOOD), limit(&large)), (48, 512));
+    assert_eq!((limit(GOOD), limit(&large)), (None, Some(512)));
     assert_eq!(
         replaced("  expect: 1\n", "  expect: 1\n  storeMiB: 1\n"),
         ["cluster.storeMiB (line 8): must be from 8 to 4096, found 1"]
@@ -351,9 +352,9 @@ fn a_written_document_reads_back() {
             mirrors: vec![document::Mirror {
                 url: "https://10.0.2.2:5000".to_owned(),
                 ca: Some("-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n".to_owned()),
-                username: None,
-                password: None,
+                ..document::Mirror::default()
             }],
+            ..document::Registry::default()
         }],
         timings: Some(document::Timings { factor: Some(3) }),
     };
