@@ -194,11 +194,9 @@ pub(super) fn roll(sets: &mut Sets, limits: &Limits) {
             room.max(0).saturating_add(free).min(limits.desired.saturating_sub(new.replicas));
         new.replicas = new.replicas.saturating_add(grow);
     }
-    let unavailable_new = new.replicas.saturating_sub(new.available());
-    let removable = sets
-        .sum(|set| set.replicas)
-        .saturating_sub(limits.least_available())
-        .saturating_sub(unavailable_new);
+    // The old replicas are added last: subtracting from a saturated sum would remove only a few of them with each write.
+    let spare = new.available().saturating_sub(limits.least_available());
+    let removable = sets.old.iter().map(|set| set.replicas).fold(spare, i32::saturating_add);
     drop_unavailable(&mut sets.old, removable);
     drop_available(sets, limits);
 }
