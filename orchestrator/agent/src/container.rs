@@ -411,7 +411,9 @@ fn oom_score_adj(class: QosClass, memory_request_bytes: u64, memory_bytes: u64) 
         QosClass::Guaranteed => -997,
         QosClass::BestEffort => 1000,
         QosClass::Burstable => {
-            let share = 1000 * u128::from(memory_request_bytes) / u128::from(memory_bytes.max(1));
+            let share = u128::from(memory_request_bytes)
+                .saturating_mul(1000)
+                .div_euclid(memory_bytes.max(1).into());
             1000_i32.saturating_sub(i32::try_from(share).unwrap_or(1000)).clamp(3, 999)
         }
     }

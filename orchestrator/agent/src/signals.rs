@@ -18,7 +18,8 @@ pub(crate) fn number(name: &str) -> Option<i32> {
             return Some(from);
         }
         let distance = i32::from(rest.get(1..)?.parse::<u8>().ok()?);
-        Some(from + sign * distance).filter(|number| (34..=64).contains(number))
+        Some(from.saturating_add(sign.saturating_mul(distance)))
+            .filter(|number| (34..=64).contains(number))
     };
     let canonical = match full.as_str() {
         "SIGIOT" => "SIGABRT",

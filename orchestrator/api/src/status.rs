@@ -367,7 +367,7 @@ impl Status {
     #[must_use]
     pub fn too_often(message: impl Into<String>, wait: Duration) -> Self {
         let mut status = Self::too_many_requests(message);
-        status.details.retry_after_seconds = Some(wait.as_secs() + 1);
+        status.details.retry_after_seconds = Some(wait.as_secs().saturating_add(1));
         status
     }
 

@@ -476,7 +476,11 @@ impl Driver {
                 continue;
             }
             let patience = |usual: Duration| {
-                if self.backlog(now).is_pressing() { usual * PATIENCE_BEHIND } else { usual }
+                if self.backlog(now).is_pressing() {
+                    usual.saturating_mul(PATIENCE_BEHIND)
+                } else {
+                    usual
+                }
             };
             if let Some(patience) = plan.may_wait.map(patience)
                 && self.queue.put_off(now.monotonic, &task, patience, plan.wake_after)
@@ -493,7 +497,7 @@ impl Driver {
                 self.queue.done(now.monotonic, &task, 0, wake_after);
                 continue;
             }
-            self.last_run += 1;
+            self.last_run = self.last_run.saturating_add(1);
             let run = RunId(self.last_run);
             actions.push(Action::Run { run, controller: name, key: task.key.clone(), calls });
             let outcome = Outcome::Done;
@@ -571,7 +575,7 @@ impl Driver {
             if *told <= most || notice.severity == Severity::Warning {
                 calls.push(record(&self.world, notice, now));
             } else {
-                self.untold += 1;
+                self.untold = self.untold.saturating_add(1);
             }
         }
         if !calls.is_empty() {

@@ -141,7 +141,7 @@ impl Health {
             nodes: BTreeMap::new(),
             reports: BTreeMap::new(),
             last_look: now,
-            judge_from: now + timings.silence,
+            judge_from: now.saturating_add(timings.silence),
             grace: Duration::ZERO,
         }
     }
@@ -199,18 +199,19 @@ impl Health {
     #[must_use]
     pub fn next_look(&self) -> Option<Duration> {
         let others = self.nodes.keys().any(|name| *name != self.me);
-        others.then(|| self.last_look + self.timings.look)
+        others.then(|| self.last_look.saturating_add(self.timings.look))
     }
 
     /// Judges everybody anew; gives the names of those whose judgement has changed.
     pub fn look(&mut self, now: Duration) -> Vec<String> {
-        if now.saturating_sub(self.last_look) > self.timings.look + self.timings.stall {
+        if now.saturating_sub(self.last_look) > self.timings.look.saturating_add(self.timings.stall)
+        {
             self.begin_again(now);
         }
         self.last_look = now;
         let storm = self.storm(now);
         if storm {
-            self.judge_from = now + self.timings.silence;
+            self.judge_from = now.saturating_add(self.timings.silence);
         }
         let timings = self.timings;
         let others = self.reports.iter().filter(|(name, _)| **name != self.me);
@@ -224,7 +225,8 @@ impl Health {
         let mut changed = Vec::new();
         for (name, known) in &mut self.nodes {
             let life = if *name == self.me { Life::Alive } else { look.judge(name, known) };
-            let long = known.unready_since.is_some_and(|at| now >= at + timings.unready);
+            let long =
+                known.unready_since.is_some_and(|at| now >= at.saturating_add(timings.unready));
             let stays_dead = [life, known.life] == [Life::Dead; 2];
             let is_dead_for = |span| look.may_die && now.saturating_sub(known.last_death) >= span;
             let is_overdue = stays_dead && (!known.keeps_pods || is_dead_for(self.grace));
@@ -264,7 +266,7 @@ impl Health {
 
     /// Forgets who was heard when. Judgements stay: who was dead is dead until heard.
     fn begin_again(&mut self, now: Duration) {
-        self.judge_from = now + self.timings.silence;
+        self.judge_from = now.saturating_add(self.timings.silence);
         for known in self.nodes.values_mut() {
             known.heard = now;
             known.beat = None;

@@ -63,7 +63,7 @@ impl TermSeats {
             return None;
         }
         let longer = u32::try_from(world.nodes().count() / MACHINES_A_LOOK).unwrap_or_default();
-        self.next_look = now + LOOK * (1 + longer);
+        self.next_look = now.saturating_add(LOOK.saturating_mul(longer.saturating_add(1)));
         if self.under_way.strong_count() > 0 {
             return None;
         }

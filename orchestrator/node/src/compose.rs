@@ -449,7 +449,7 @@ impl Parts {
         let addresses = paths::for_pods(&self.machine.addresses.borrow());
         let mut config =
             AgentConfig::shipped(self.name.clone(), addresses, vec![IpAddr::V4(self.ranges.dns)]);
-        config.withdraw_limit *= self.config.timings.factor;
+        config.withdraw_limit = config.withdraw_limit.saturating_mul(self.config.timings.factor);
         let file = PathBuf::from(STATE).join("network").join("addresses.json");
         std::fs::create_dir_all(Path::new(STATE).join("network"))?;
         let store = Arc::clone(&self.state);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use podium_agent::{Agent, NodeFacts, NodePressure};
 use podium_api::Status;
 use podium_api::seams::Clock;
@@ -343,7 +343,7 @@ impl Registration {
             .map(|phase| json!({"name": phase.name, "durationMilliseconds": u64::try_from(phase.took.as_millis()).unwrap_or(u64::MAX)}))
             .collect();
         let now = self.clock.now().wall;
-        let booted = SignedDuration::try_from(facts.uptime).map_or(now, |up| now - up);
+        let booted = now.checked_sub(facts.uptime).unwrap_or(now);
         json!({
             "apiVersion": "podium.dev/v1", "kind": "Machine",
             "metadata": {"name": self.name},

@@ -184,7 +184,7 @@ fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientWish, String> {
     let life =
         seconds.map_or(CLIENT_LIFE, |seconds| time::Duration::seconds(seconds).min(CLIENT_LIFE));
     let enciphers_keys = usages.contains(&"key encipherment");
-    Ok(ClientWish { request, enciphers_keys, until: now + life })
+    Ok(ClientWish { request, enciphers_keys, until: now.saturating_add(life) })
 }
 
 #[cfg(test)]

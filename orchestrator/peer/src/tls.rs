@@ -211,12 +211,12 @@ impl Tls {
         let socket = SockRef::from(stream);
         let keepalive = TcpKeepalive::new()
             .with_time(self.patience)
-            .with_interval(self.patience / 2)
+            .with_interval(self.patience.checked_div(2).unwrap_or_default())
             .with_retries(3);
         // Without these options a broken connection is only found later.
         let _ = socket.set_tcp_nodelay(true);
         let _ = socket.set_tcp_keepalive(&keepalive);
-        let _ = socket.set_tcp_user_timeout(Some(self.patience * 2));
+        let _ = socket.set_tcp_user_timeout(Some(self.patience.saturating_mul(2)));
     }
 }
 

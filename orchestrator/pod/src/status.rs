@@ -159,7 +159,8 @@ impl PodLifecycle {
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let denied = conditions.any(|condition| says(condition, NODE_NOT_READY));
         self.dispute.due = denied.then(|| {
-            let pause = self.dispute.last.map_or(Duration::ZERO, |last| last + DISPUTE_PAUSE);
+            let pause =
+                self.dispute.last.map_or(Duration::ZERO, |last| last.saturating_add(DISPUTE_PAUSE));
             pause.max(now.monotonic)
         });
     }

@@ -58,12 +58,12 @@ impl Timings {
     #[must_use]
     pub fn scaled(self, factor: u32) -> Self {
         Self {
-            silence: self.silence * factor,
-            call: self.call * factor,
-            long_hold: self.long_hold * factor,
-            healing: self.healing * factor,
-            patience: self.patience * factor,
-            freeze: self.freeze * factor,
+            silence: self.silence.saturating_mul(factor),
+            call: self.call.saturating_mul(factor),
+            long_hold: self.long_hold.saturating_mul(factor),
+            healing: self.healing.saturating_mul(factor),
+            patience: self.patience.saturating_mul(factor),
+            freeze: self.freeze.saturating_mul(factor),
         }
     }
 }

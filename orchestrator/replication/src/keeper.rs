@@ -164,13 +164,14 @@ impl Keeper {
             self.store.is_doubted |= self.store.record.take().is_some();
             self.store.pending = None;
         }
-        self.store.call_at = if self.store.pending.is_some() { now + LATER } else { now };
+        self.store.call_at =
+            if self.store.pending.is_some() { now.saturating_add(LATER) } else { now };
     }
 
     /// The end of a [`Call`] of which nothing is known.
     pub fn unanswered(&mut self, now: Duration) {
         (self.store.is_called, self.store.is_doubted) = (false, true);
-        self.store.call_at = now + SOON;
+        self.store.call_at = now.saturating_add(SOON);
     }
 
     /// The end of the [`Work`].
@@ -179,7 +180,7 @@ impl Keeper {
         let is_done = outcome.is_ok();
         if !is_done && !matches!(work, Work::Join { .. } | Work::CopyOut { .. }) {
             let pause = if work == Work::Close { SOON } else { LATER };
-            self.lanes.paused.push((discriminant(&work), now + pause));
+            self.lanes.paused.push((discriminant(&work), now.saturating_add(pause)));
         }
         self.file.note(&work, epoch, &outcome);
         match (work, self.wish) {
@@ -201,7 +202,7 @@ impl Keeper {
     pub fn gate_worked(&mut self, is_done: bool, now: Duration) {
         let Some(work) = self.lanes.gate.take() else { return };
         if !is_done {
-            self.lanes.gate_at = now + SOON;
+            self.lanes.gate_at = now.saturating_add(SOON);
         } else if let Some(retreat) = &mut self.session.retreat {
             retreat.note(&work, now);
         }

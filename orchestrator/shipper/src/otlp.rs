@@ -185,7 +185,7 @@ fn span(Span { ids, name, began, time, code, attributes: own }: Span) -> Value {
         "parentSpanId": ids.parent.map(|parent| format!("{parent:016x}")).unwrap_or_default(),
         "name": name, "kind": SERVER, "attributes": attributes(own),
         "startTimeUnixNano": began.as_nanos().to_string(),
-        "endTimeUnixNano": (began + time).as_nanos().to_string(),
+        "endTimeUnixNano": began.saturating_add(time).as_nanos().to_string(),
         "status": {"code": if code >= 500 { ERROR } else { 0 }},
     })
 }

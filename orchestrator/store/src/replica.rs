@@ -190,7 +190,7 @@ impl Replica {
             return Err(StoreError::TooOld { oldest: inner.history.oldest() });
         }
         let id = inner.next_watcher;
-        inner.next_watcher += 1;
+        inner.next_watcher = inner.next_watcher.saturating_add(1);
         let cursor = inner.history.after(after);
         let watcher =
             Watcher { prefix: prefix.to_owned(), after, cursor, lost: false, waker: None };
@@ -210,7 +210,7 @@ impl Replica {
         let mut inner = self.lock();
         if let Some(event) = inner.advance(id) {
             if let Some(watcher) = inner.watchers.get_mut(&id) {
-                watcher.cursor += 1;
+                watcher.cursor = watcher.cursor.saturating_add(1);
             }
             return Poll::Ready(Ok(event));
         }
@@ -298,7 +298,7 @@ impl Inner {
                     watcher.wake();
                     break;
                 }
-                watcher.cursor = number + 1;
+                watcher.cursor = number.saturating_add(1);
             }
         }
     }
@@ -320,7 +320,7 @@ impl Inner {
     fn forget_oldest(&mut self) {
         let Some((number, event)) = self.history.pop() else { return };
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor == number) {
-            watcher.cursor += 1;
+            watcher.cursor = watcher.cursor.saturating_add(1);
             if watcher.wants(number, &event, self.bugs) {
                 watcher.lost = true;
                 watcher.wake();
@@ -338,7 +338,7 @@ impl Inner {
             if watcher.wants(watcher.cursor, event, self.bugs) {
                 return Some(event.clone());
             }
-            watcher.cursor += 1;
+            watcher.cursor = watcher.cursor.saturating_add(1);
         }
         None
     }

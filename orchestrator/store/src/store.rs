@@ -403,8 +403,7 @@ impl<R: AsyncRuntime> Core<R> {
         let (me, lease) = (self.member(), self.config.timings.election_max);
         let is_heard = move |metrics: &RaftMetrics<TypeConfig<R>>| {
             let heard = metrics.last_quorum_acked;
-            metrics.current_leader != Some(me)
-                || heard.is_some_and(|at| R::Instant::now() < *at + lease)
+            metrics.current_leader != Some(me) || heard.is_some_and(|at| at.elapsed() < lease)
         };
         let heard = self.raft.wait(None).metrics(is_heard, "a quorum is heard").await;
         heard.map(drop).map_err(|error| stopped(&error))
@@ -450,7 +449,7 @@ impl<R: AsyncRuntime> Core<R> {
             Some(leader) => leader,
         };
         let message = Message::forward(command);
-        let patience = self.config.timings.election_max * ANSWER;
+        let patience = self.config.timings.election_max.saturating_mul(ANSWER);
         match call::<R>(&*self.transport, leader, message, patience).await {
             Ok(reply) => serve::command_reply(reply),
             Err(
@@ -503,7 +502,7 @@ impl<R: AsyncRuntime> Core<R> {
     /// Asks a member for its read index. Only one that leads, and has a majority confirm it, gives one.
     async fn call_for_read_index(&self, member: MemberId) -> Result<v1::Reply, CallError> {
         let message = Message::encode(MessageKind::ReadIndex, &v1::ReadIndexRequest {});
-        let patience = self.config.timings.election_max * ANSWER;
+        let patience = self.config.timings.election_max.saturating_mul(ANSWER);
         call::<R>(&*self.transport, member, message, patience).await
     }
 

@@ -190,7 +190,7 @@ struct Waiting<'a>(&'a Progress);
 impl<'a> Waiting<'a> {
     fn new(progress: &'a Progress) -> Self {
         progress.own.send_if_modified(|own| {
-            own.waiting += 1;
+            own.waiting = own.waiting.saturating_add(1);
             own.waiting == 1
         });
         Self(progress)
@@ -200,7 +200,7 @@ impl<'a> Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         self.0.own.send_if_modified(|own| {
-            own.waiting -= 1;
+            own.waiting = own.waiting.saturating_sub(1);
             own.waiting == 0
         });
     }

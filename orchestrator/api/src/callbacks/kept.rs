@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::client::conn::http1::SendRequest;
+use podium_types::time::InstantExt as _;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::AbortHandle;
@@ -86,7 +87,7 @@ impl Kept {
         if idle.lines.len() >= MOST_KEPT {
             idle.lines.remove(0);
         }
-        idle.lines.push((server, line, Instant::now() + IDLE_TIME));
+        idle.lines.push((server, line, Instant::now().saturating_add(IDLE_TIME)));
         if !std::mem::replace(&mut idle.is_swept, true) {
             tokio::spawn(sweep(Arc::downgrade(&self.0)));
         }

@@ -82,8 +82,8 @@ impl ResourcePath {
 
     /// A path that leads on, cut in two: up to the proxy, and what is asked of whoever is behind it, as the client wrote it.
     pub(super) fn split<'a>(&self, path: &'a str) -> (String, &'a str) {
-        let group = if self.resource.names.group.is_empty() { 2 } else { 3 };
-        let namespace = if self.resource.namespaced() { 2 } else { 0 };
+        let group: usize = if self.resource.names.group.is_empty() { 2 } else { 3 };
+        let namespace: usize = if self.resource.namespaced() { 2 } else { 0 };
         let (mut front, mut rest) = (String::new(), path);
         for _ in 0..group + namespace + 3 {
             let part = rest.trim_start_matches('/');

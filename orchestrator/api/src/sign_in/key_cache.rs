@@ -72,7 +72,7 @@ impl KeyCache {
             let state = self.state();
             (Arc::clone(&state.keys), state.fetched_at)
         };
-        if fetched_at.is_some_and(|at| pipeline.now().monotonic >= at + FRESH) {
+        if fetched_at.is_some_and(|at| pipeline.now().monotonic >= at.saturating_add(FRESH)) {
             self.ask(pipeline, home);
         }
         keys
@@ -85,7 +85,9 @@ impl KeyCache {
     /// Has the provider asked; `None` if it was a moment ago.
     pub(super) fn ask(self: &Arc<Self>, pipeline: &Pipeline, home: &Handle) -> Option<Coming> {
         let (mut state, now) = (self.state(), pipeline.now().monotonic);
-        if state.coming.is_some() || state.asked_at.is_some_and(|at| now < at + INTERVAL) {
+        if state.coming.is_some()
+            || state.asked_at.is_some_and(|at| now < at.saturating_add(INTERVAL))
+        {
             return state.coming.clone();
         }
         let (done, coming) = oneshot::channel();

@@ -170,7 +170,7 @@ fn lost_everywhere(mut record: Value) -> Vec<Value> {
     let lost = |copy: &Value| json!({"id": copy["id"], "phase": "Lost", "message": LOST});
     let copies: Vec<Value> =
         object::list_at(&record, &["spec", "copies"]).iter().map(lost).collect();
-    let epoch = object::i64_at(&record, &["status", "epoch"]).unwrap_or_default() + 1;
+    let epoch = object::i64_at(&record, &["status", "epoch"]).unwrap_or_default().saturating_add(1);
     let status = &mut record["status"];
     forget(status, &["writer", "open", "serving"]);
     (status["copies"], status["epoch"]) = (json!(copies), json!(epoch));

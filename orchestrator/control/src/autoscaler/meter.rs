@@ -67,7 +67,7 @@ impl Meter {
         now: Now,
     ) -> Option<(BTreeSet<Arc<str>>, Vec<Inquiry>)> {
         self.next_round(world).filter(|due| *due <= now.monotonic)?;
-        (self.is_asking, self.due) = (true, now.monotonic + PAUSE);
+        (self.is_asking, self.due) = (true, now.monotonic.saturating_add(PAUSE));
         let (mut nodes, mut inquiries) = (BTreeSet::new(), Vec::new());
         for (key, autoscaler) in world.all::<HorizontalPodAutoscaler>() {
             // `advise` repeats both look-ups, and reports their panic.

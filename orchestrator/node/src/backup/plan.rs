@@ -82,7 +82,7 @@ impl Backups {
         let ended = match job {
             Job::Backup => {
                 if plan.status.writing {
-                    sleep(Bucket::REQUEST_LIMIT * 2).await;
+                    sleep(Bucket::REQUEST_LIMIT.saturating_mul(2)).await;
                 }
                 self.say(&plan, json!({"writing": true}), standing).await?;
                 self.back_up(&plan, standing, &mut latest).await

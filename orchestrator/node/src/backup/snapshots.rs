@@ -126,7 +126,8 @@ impl Backups {
             .await
             .map_err(told)?;
         self.store.read().await?;
-        let limit = TAKING.saturating_mul(u32::try_from(1 + (bytes >> 30)).unwrap_or(u32::MAX));
+        let limit = TAKING
+            .saturating_mul(u32::try_from((bytes >> 30).saturating_add(1)).unwrap_or(u32::MAX));
         let is_decided = |it: Option<&Allotment>| {
             it.is_none_or(|it| {
                 it.status.phase.is_some() || it.metadata.deletion_timestamp.is_some()

@@ -18,6 +18,7 @@ use podium_store::StoreHandle;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, AllotmentStatus};
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
+use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, Step};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -83,7 +84,7 @@ impl Keeper {
                             due.insert(id.clone());
                         }
                         own.insert(id, now);
-                        next_look = next_look.min(Instant::now() + LOOK);
+                        next_look = next_look.min(Instant::now().saturating_add(LOOK));
                     }
                 }
                 () = tokio::time::sleep_until(next_look), if looks.is_empty() => {
@@ -92,7 +93,7 @@ impl Keeper {
                 Some((unsettled, said)) = looks.next() => {
                     due.extend(unsettled);
                     let pause = if own.is_empty() { IDLE } else { LOOK };
-                    next_look = Instant::now() + if said { pause } else { SOON };
+                    next_look = Instant::now().saturating_add(if said { pause } else { SOON });
                 }
                 Some(id) = work.next() => drop(begun.remove(&id)),
             }

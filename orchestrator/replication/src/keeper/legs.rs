@@ -72,10 +72,13 @@ impl Peer {
     /// Whether one that has no leg may be given one.
     fn has_waited(&mut self, now: Duration) -> bool {
         if std::mem::take(&mut self.is_tried) {
-            let before = if now >= self.failed_at + FORGIVEN { 0 } else { self.failures };
-            (self.failures, self.failed_at) = ((before + 1).min(MOST_DOUBLINGS + 1), now);
+            let before =
+                if now >= self.failed_at.saturating_add(FORGIVEN) { 0 } else { self.failures };
+            (self.failures, self.failed_at) =
+                (before.saturating_add(1).min(MOST_DOUBLINGS + 1), now);
         }
-        self.failures == 0 || now >= self.failed_at + FIRST_WAIT * (1 << (self.failures - 1))
+        let wait = FIRST_WAIT.saturating_mul(1 << self.failures.saturating_sub(1));
+        self.failures == 0 || now >= self.failed_at.saturating_add(wait)
     }
 }
 
@@ -141,8 +144,8 @@ impl Round<'_> {
             self.keeper.session.peers.entry(id).or_default().hold = Some(hold);
         }
         let is_worth_it = match hold.heals_since {
-            Some(since) => now < since + timings.healing,
-            None => now >= hold.since + timings.long_hold,
+            Some(since) => now < since.saturating_add(timings.healing),
+            None => now >= hold.since.saturating_add(timings.long_hold),
         };
         if is_spare && !is_worth_it {
             self.call_stale(id);
@@ -155,7 +158,7 @@ impl Round<'_> {
 
     /// The leg of a copy that is joining.
     fn follow_join(&mut self, id: CopyId, leg: &Leg) {
-        let is_due = self.now.monotonic >= self.keeper.store.committed_at + PROGRESS;
+        let is_due = self.now.monotonic >= self.keeper.store.committed_at.saturating_add(PROGRESS);
         match leg.state {
             LegState::Held => self.call_stale(id),
             _ if self.is_being_joined(id) => {}

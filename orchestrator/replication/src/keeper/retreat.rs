@@ -36,7 +36,7 @@ enum Step {
 
 impl Retreat {
     pub(super) fn next(&mut self, now: Duration) -> Todo {
-        if matches!(self.step, Step::Close { since } if now >= since + AGAIN) {
+        if matches!(self.step, Step::Close { since } if now >= since.saturating_add(AGAIN)) {
             self.step = Step::Kill;
         }
         match self.step {
@@ -68,7 +68,7 @@ impl Keeper {
             let is_over =
                 self.lanes.gate.is_none() && !matches!(self.work(), Some(Work::Open { .. }));
             if is_over && std::mem::take::<Session>(&mut self.session).retreat.is_some() {
-                self.take_at = now + BREATH;
+                self.take_at = now.saturating_add(BREATH);
             }
             return;
         };

@@ -77,7 +77,7 @@ impl Round<'_> {
 
     fn begin_epoch(&mut self) {
         self.let_go();
-        self.next.epoch += 1;
+        self.next.epoch = self.next.epoch.saturating_add(1);
         (self.next.writer, self.next.serving) = (Some(self.me.id), self.is_wanted());
     }
 

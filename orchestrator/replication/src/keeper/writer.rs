@@ -83,8 +83,8 @@ impl Round<'_> {
         let is_leaving =
             order.is_some_and(|it| self.is_detached(it.copy) && open.legs.contains_key(&it.copy));
         match (self.keeper.session.frost, other) {
-            (Frost::Since(since), _) if now >= since + freeze => {
-                self.keeper.session.freeze_at = now + freeze * THAWED;
+            (Frost::Since(since), _) if now >= since.saturating_add(freeze) => {
+                self.keeper.session.freeze_at = now.saturating_add(freeze.saturating_mul(THAWED));
                 self.todo.works.insert(0, Work::Thaw);
             }
             (Frost::Since(_), Some(order)) => {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use podium_types::containment::contain;
+use podium_types::time::InstantExt as _;
 use tokio::time::{Instant, sleep_until};
 
 use crate::http::reply::Body;
@@ -69,7 +70,7 @@ impl Activity {
     pub(super) fn begin(self: &Arc<Self>) -> UnderWay {
         let mut state = self.lock();
         let number = state.begun;
-        state.begun += 1;
+        state.begun = state.begun.saturating_add(1);
         state.requests.insert(number, None);
         UnderWay { activity: Arc::clone(self), number }
     }
@@ -95,11 +96,12 @@ impl State {
     /// Whether it is over; if not, before when it cannot be.
     fn look(&self, now: Instant, idle: Duration, stall: Duration) -> Result<Instant, Over> {
         if self.requests.is_empty() {
-            let end = self.quiet_since + idle;
+            let end = self.quiet_since.saturating_add(idle);
             return if now >= end { Err(Over::Idle) } else { Ok(end) };
         }
         let oldest = self.requests.values().flatten().min();
-        let end = oldest.map_or(now + idle.min(stall), |since| *since + stall);
+        let end =
+            oldest.map_or(now.saturating_add(idle.min(stall)), |since| since.saturating_add(stall));
         if now >= end { Err(Over::Stalled) } else { Ok(end) }
     }
 }
@@ -174,9 +176,9 @@ impl hyper::body::Body for Answer {
     fn size_hint(&self) -> SizeHint {
         let (rest, body) = (self.rest.len() as u64, self.body.size_hint());
         let mut hint = SizeHint::new();
-        hint.set_lower(body.lower() + rest);
+        hint.set_lower(body.lower().saturating_add(rest));
         if let Some(upper) = body.upper() {
-            hint.set_upper(upper + rest);
+            hint.set_upper(upper.saturating_add(rest));
         }
         hint
     }

@@ -206,7 +206,8 @@ async fn handshake(
     stream: TcpStream,
     mut arrival: Arrival,
 ) -> Option<(TlsStream<TcpStream>, (User, Warrant), Arrival)> {
-    let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(ALIVE_INTERVAL / 3);
+    let interval = ALIVE_INTERVAL.checked_div(3).unwrap_or_default();
+    let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(interval);
     // Events are small and wanted now; who is cut off is to be noticed. Without the options both only come later.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3));

@@ -12,6 +12,7 @@ use podium_agent::DriverError;
 use podium_replication::{Call, GateWork, Keeper, Plan, Record, Surroundings, Wish, Work};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::time::InstantExt as _;
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -107,7 +108,7 @@ impl Task {
             Word::Changed => self.keeper.hear(self.shared.local(&self.handle)),
             Word::Wish(wish, caller) => {
                 self.keeper.wish(Some(wish));
-                self.caller = Some((caller, Instant::now() + PATIENCE));
+                self.caller = Some((caller, Instant::now().saturating_add(PATIENCE)));
             }
         }
     }

@@ -21,13 +21,14 @@ const MESSAGES_WAITING: usize = 8;
 pub(super) async fn serve(socket: Socket, ports: &[u16], target: &Target, letters: Letters) {
     let (sink, stream) = socket.split();
     let (messages, waiting) = mpsc::channel(MESSAGES_WAITING);
-    let (inputs, connections): (Vec<_>, Vec<_>) = (0..)
+    let (inputs, connections): (Vec<_>, Vec<_>) = (0_u32..)
+        .step_by(2)
         .zip(ports)
-        .map(|(index, port)| {
+        .map(|(data, port)| {
             let (parts, input) = multiplex::input();
             let output =
                 |stream| Output { stream, frames: messages.clone(), frame: message, _place: None };
-            (parts, forward(target, *port, input, [output(2 * index), output(2 * index + 1)]))
+            (parts, forward(target, *port, input, [output(data), output(data.saturating_add(1))]))
         })
         .unzip();
     // The connections have the others; with the last of them the messages end.

@@ -61,7 +61,7 @@ pub(super) fn volumes<'a>(
         }
         let sources =
             volume.as_object().into_iter().flatten().filter(|(field, _)| *field != "name");
-        let mut count = 0;
+        let mut count = 0_usize;
         for (field, source) in sources {
             count += 1;
             let path = path.child(field);
@@ -192,7 +192,7 @@ fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
     for (index, part) in items(source, "sources").iter().enumerate() {
         let list = path.child("sources");
         let path = list.index(index);
-        let mut count = 0;
+        let mut count = 0_usize;
         for (kind, source) in part.as_object().into_iter().flatten() {
             count += 1;
             let path = path.child(kind);
