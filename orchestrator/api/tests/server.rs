@@ -57,6 +57,8 @@ mod custom;
 mod deleted;
 #[path = "server/encodings.rs"]
 mod encodings;
+#[path = "server/extremes.rs"]
+mod extremes;
 #[path = "server/fairness.rs"]
 mod fairness;
 #[path = "server/leaderless.rs"]

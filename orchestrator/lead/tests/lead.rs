@@ -20,6 +20,8 @@ use serde_json::{Value, json};
 
 #[path = "lead/extenders.rs"]
 mod extenders;
+#[path = "lead/extremes.rs"]
+mod extremes;
 #[path = "lead/panics.rs"]
 mod panics;
 #[path = "lead/webhooks.rs"]
