@@ -2,13 +2,15 @@
 //!
 //! How the rig speaks to the API is in [`api`], what can be done to machines and links in [`crate::fault`].
 
+use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_init::config::document;
-use podium_switch::{Lease, MacAddress, OutsidePort, Switch, SwitchConfig};
+use podium_switch::{Lease, MacAddress, Switch, SwitchConfig};
 
 use crate::accelerator::Accelerator;
 use crate::boot::{Firmware, OsImage};
@@ -22,8 +24,13 @@ use crate::wiring::Wiring;
 
 pub mod api;
 pub mod forward;
+mod founders;
 
 pub use api::{Login, kubeconfig, kubeconfig_for};
+pub use podium_switch::{HOST_ADDRESS, Outbound, OutsidePort, is_metadata};
+
+/// The DNS name of [`HOST_ADDRESS`] in a rig that is not offline.
+pub const HOST_NAME: &str = "host.podium.internal";
 
 /// The LAN of every rig; it exists only inside its switch, so rigs do not meet.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
@@ -49,6 +56,8 @@ pub struct ClusterOptions {
     pub machines: u16,
     /// How many of them form the cluster; the others join it. Three, or all if there are fewer, if left out.
     pub expect: Option<u32>,
+    /// Machines that never form a cluster: their config has `expect: 0`.
+    pub join_only: Vec<u16>,
     /// Memory of each, in MiB.
     pub memory_mebibytes: u32,
     /// Virtual processors of each.
@@ -61,6 +70,10 @@ pub struct ClusterOptions {
     pub accelerator: Option<Accelerator>,
     /// More host ports that the machines may reach on [`GATEWAY`].
     pub outside: Vec<OutsidePort>,
+    /// Outbound connectivity through the host. The default is none: the rig is offline.
+    pub outbound: Option<Outbound>,
+    /// The `machine` section of every machine's config.
+    pub machine: Option<document::Machine>,
     /// Whether to start the registry.
     pub registry: bool,
     /// The host port of the cluster's API (0: any free one).
@@ -112,12 +125,15 @@ impl ClusterOptions {
             image,
             machines: 1,
             expect: None,
+            join_only: Vec::new(),
             memory_mebibytes: 512,
             processors: 2,
             disk_mebibytes: 8 << 10,
             firmware: Firmware::Direct,
             accelerator: None,
             outside: Vec::new(),
+            outbound: None,
+            machine: None,
             registry: true,
             api_port: 0,
             volatile_cache: false,
@@ -174,6 +190,7 @@ pub struct Cluster {
     api_front: SocketAddr,
     switch: Switch,
     wiring: Wiring,
+    pub(crate) is_online: bool,
     links: Links,
     seed: u64,
     time_offset_milliseconds: Option<i64>,
@@ -238,6 +255,7 @@ impl Cluster {
             api_front,
             switch,
             wiring: options.wiring.clone(),
+            is_online: options.outbound.is_some(),
             links: Links::new(options.machines),
             seed,
             time_offset_milliseconds: Some(0),
@@ -468,31 +486,44 @@ fn write_machine_configs(
 ) -> anyhow::Result<Vec<PathBuf>> {
     let mut config = credentials.machine_config(options.layout.name(), options.expected())?;
     config.registries = registry.map(Registry::mirrors).unwrap_or_default();
+    config.machine.clone_from(&options.machine);
     config.timings = Some(document::Timings { factor: Some(accelerator.timings_factor()) });
     config.cluster.manifests = options.application.text()?;
     config.cluster.peers.extend(options.wiring.peers(options.machines));
     (options.adjust)(&mut config);
     let shared = config.to_yaml()?;
-    if config.cluster.manifests.is_some() {
+    if config.cluster.manifests.is_some() || options.machine.is_some() {
         // What is wrong with them is better told here than on a console.
         podium_init::config::decode(&shared)?;
     }
     let path = options.layout.machine_config();
-    std::fs::write(&path, &shared).with_context(|| path.display().to_string())?;
+    write_private(&path, &shared).with_context(|| path.display().to_string())?;
     let own = |index| {
         let mut config = config.clone();
         options.wiring.adjust(index, &mut config);
+        if options.join_only.contains(&index) {
+            config.cluster.expect = Some(0);
+        }
         (options.adjust_one)(index, &mut config);
         let yaml = config.to_yaml()?;
+        let own = options.layout.machine(index).join("machine.yaml");
         if yaml == shared {
+            // A snapshot would prefer a file left by an earlier start.
+            let _ = std::fs::remove_file(own);
             return Ok(path.clone());
         }
-        let own = options.layout.machine(index).join("machine.yaml");
         std::fs::create_dir_all(options.layout.machine(index))?;
-        std::fs::write(&own, yaml).with_context(|| own.display().to_string())?;
+        write_private(&own, &yaml).with_context(|| own.display().to_string())?;
         Ok(own)
     };
     (0..options.machines).map(own).collect()
+}
+
+/// A machine config holds the cluster's token, and may hold the password of the user's proxy.
+fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
+    file.write_all(text.as_bytes())
 }
 
 fn make_machines(
@@ -538,16 +569,15 @@ fn start_switch(
     let ports = vms.iter().zip(0..).map(|(vm, it)| vm.port(options.wiring.address(it))).collect();
     let to_registry =
         registry.map(|it| OutsidePort { port: registry::GATEWAY_PORT, target: it.address() });
+    let names = ["registry.podium.test", "gateway.podium.test"].map(|it| (it.to_owned(), GATEWAY));
+    let host = options.outbound.is_some().then(|| (HOST_NAME.to_owned(), HOST_ADDRESS));
     let config = SwitchConfig {
         gateway: GATEWAY,
         ports,
         routing: options.wiring.routing(),
         outside: options.outside.iter().copied().chain(to_registry).collect(),
-        names: vec![
-            ("registry.podium.test".to_owned(), GATEWAY),
-            ("gateway.podium.test".to_owned(), GATEWAY),
-        ],
-        upstream: None,
+        names: names.into_iter().chain(host).collect(),
+        outbound: options.outbound.clone(),
         seed,
     };
     Ok(Switch::start(&config)?)

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
-use podium_switch::OutsidePort;
+use podium_switch::{Outbound, OutsidePort};
 use serde::{Deserialize, Serialize};
 
 use crate::boot::{Firmware, OsImage};
@@ -60,6 +60,8 @@ struct Record {
     saved_at: Timestamp,
     #[serde(default)]
     wiring: Wiring,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    online: bool,
     links: Vec<LinkFault>,
     machines: Vec<Machine>,
 }
@@ -98,6 +100,8 @@ pub struct LoadOptions {
     pub image: PathBuf,
     /// More host ports that the machines may reach on [`GATEWAY`].
     pub outside: Vec<OutsidePort>,
+    /// Outbound connectivity through the host. The default is none: the rig is offline.
+    pub outbound: Option<Outbound>,
     /// The host port of the cluster's API (0: any free one).
     pub api_port: u16,
     /// Whether the rig's time goes on from when the snapshot was saved. Otherwise it is the host's, and the machines' clocks jump
@@ -109,7 +113,7 @@ impl LoadOptions {
     /// A cluster in the host's time, on any free port.
     #[must_use]
     pub fn new(layout: Layout, image: PathBuf) -> Self {
-        Self { layout, image, outside: Vec::new(), api_port: 0, keep_time: false }
+        Self { layout, image, outside: Vec::new(), outbound: None, api_port: 0, keep_time: false }
     }
 }
 
@@ -156,6 +160,12 @@ impl Snapshot {
     #[must_use]
     pub fn machines(&self) -> usize {
         self.record.machines.len()
+    }
+
+    /// Returns whether the saved cluster had outbound connectivity.
+    #[must_use]
+    pub fn was_online(&self) -> bool {
+        self.record.online
     }
 
     /// When it was saved, by its rig's clock.
@@ -262,6 +272,7 @@ impl Snapshot {
             disk_mebibytes: hardware.disk_mebibytes,
             firmware: hardware.firmware,
             outside: options.outside.clone(),
+            outbound: options.outbound.clone(),
             api_port: options.api_port,
             wiring: self.record.wiring.clone(),
             ..ClusterOptions::new(layout.clone(), options.image.clone())
@@ -329,6 +340,7 @@ impl Record {
             hardware,
             saved_at: Timestamp::now().checked_add(offset)?,
             wiring: cluster.wiring().clone(),
+            online: cluster.is_online,
             links: cluster.links().faults(),
             machines: (0..cluster.machine_count()).map(machine).collect(),
         })

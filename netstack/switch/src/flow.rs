@@ -5,10 +5,12 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 
-use smoltcp::iface::SocketHandle;
+use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::tcp::{Socket, State};
+
+use crate::gateway::Interest;
 
 #[derive(Debug)]
 pub(crate) struct Flow {
@@ -16,25 +18,34 @@ pub(crate) struct Flow {
     host: TcpStream,
     host_ended: bool,
     guest_ended: bool,
+    /// The host's peer sent a reset, which is passed on after the data that preceded it.
+    host_reset: bool,
     broken: bool,
+    /// Data that the host had not accepted when the VM's socket closed. smoltcp would discard it after TIME-WAIT.
+    unsent: Vec<u8>,
 }
 
 impl Flow {
     /// Joins `host`, already non-blocking, to the VM's side.
     pub(crate) fn new(handle: SocketHandle, host: TcpStream) -> Self {
-        Self { handle, host, host_ended: false, guest_ended: false, broken: false }
+        Self {
+            handle,
+            host,
+            host_ended: false,
+            guest_ended: false,
+            host_reset: false,
+            broken: false,
+            unsent: Vec::new(),
+        }
     }
 
-    pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
-        self.host.as_fd()
-    }
-
-    pub(crate) fn wants_to_read(&self, guest: &Socket<'_>) -> bool {
-        !self.host_ended && guest.can_send()
-    }
-
-    pub(crate) fn wants_to_write(&self, guest: &Socket<'_>) -> bool {
-        !self.guest_ended && guest.can_recv()
+    pub(crate) fn interest(&self, sockets: &SocketSet<'_>) -> Interest<'_> {
+        let guest = sockets.get::<Socket<'_>>(self.handle);
+        Interest {
+            fd: self.host.as_fd(),
+            read: !self.host_ended && guest.can_send(),
+            write: guest.can_recv() || !self.unsent.is_empty(),
+        }
     }
 
     /// Copies what can be copied now. `false`: this flow is over and its socket may be removed.
@@ -42,13 +53,29 @@ impl Flow {
         if matches!(guest.state(), State::SynSent | State::SynReceived) {
             return true;
         }
+        if self.host_ended && !guest.is_open() {
+            return self.flush(guest);
+        }
         self.guest_to_host(guest);
         self.host_to_guest(guest);
-        if self.broken {
+        if self.broken || (self.host_reset && guest.send_queue() == 0) {
             guest.abort();
         }
-        // A socket in TIME-WAIT is kept by smoltcp for its own sake; nothing more can be copied.
-        !matches!(guest.state(), State::Closed | State::TimeWait)
+        guest.is_open()
+    }
+
+    /// Writes the last data of a closed socket to the host. Returns whether some is left.
+    fn flush(&mut self, guest: &mut Socket<'_>) -> bool {
+        let mut rest = vec![0; guest.recv_queue()];
+        let length = guest.recv_slice(&mut rest).unwrap_or(0);
+        self.unsent.extend(&rest[..length]);
+        while !self.unsent.is_empty() {
+            match self.host.write(&self.unsent) {
+                Ok(count) => drop(self.unsent.drain(..count)),
+                Err(error) => return error.kind() == ErrorKind::WouldBlock,
+            }
+        }
+        false
     }
 
     fn guest_to_host(&mut self, guest: &mut Socket<'_>) {
@@ -89,8 +116,8 @@ impl Flow {
                 Ok(Ok(_)) => {}
                 Ok(Err(ErrorKind::WouldBlock)) => return,
                 Ok(Err(_)) | Err(_) => {
-                    self.broken = true;
-                    return;
+                    self.host_ended = true;
+                    self.host_reset = true;
                 }
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
@@ -17,9 +17,10 @@ use smoltcp::wire::{EthernetAddress, IpAddress, IpCidr, IpEndpoint, IpListenEndp
 use crate::flow::Flow;
 use crate::gateway::wire::Wire;
 use crate::names::{self, Answer};
+use crate::outbound::Relay;
 use crate::{MacAddress, OutsidePort, SwitchConfig, dhcp, router, sntp};
 
-mod wire;
+pub(crate) mod wire;
 
 /// Bytes in flight per connection and direction: enough for an emulated guest, small enough for hundreds of connections.
 const TCP_BUFFER_BYTES: usize = 128 * 1024;
@@ -27,8 +28,6 @@ const TCP_BUFFER_BYTES: usize = 128 * 1024;
 const LISTENERS_PER_PORT: usize = 8;
 const UDP_DATAGRAMS: usize = 64;
 const UDP_BYTES: usize = 64 * 1024;
-/// Relayed questions that wait for an answer; the oldest is forgotten past this.
-const RELAYED_MAX: usize = 256;
 /// How long a VM may take to take a connection before another that would do is called. An emulated one on a busy host takes
 /// it within a second.
 const DIAL_PATIENCE: Duration = Duration::from_secs(3);
@@ -41,7 +40,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The first of the dynamic ports of RFC 6335, which end at 65535.
 const FIRST_DYNAMIC_PORT: u16 = 49152;
 /// The gateway's card: locally administered, and no VM's.
-const CARD: EthernetAddress = EthernetAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xff]);
+pub(crate) const CARD: EthernetAddress = EthernetAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xff]);
 
 /// What a waiting caller must watch a descriptor for.
 #[derive(Clone, Copy, Debug)]
@@ -78,13 +77,6 @@ struct Dial {
     patience: Duration,
 }
 
-#[derive(Debug)]
-struct Relayed {
-    own_id: u16,
-    guest_id: [u8; 2],
-    guest: IpEndpoint,
-}
-
 pub(crate) struct Gateway {
     interface: Interface,
     sockets: SocketSet<'static>,
@@ -99,8 +91,7 @@ pub(crate) struct Gateway {
     /// What is added to that for single machines.
     skews_milliseconds: BTreeMap<MacAddress, i64>,
     answers_names: bool,
-    upstream: Option<UdpSocket>,
-    relayed: VecDeque<Relayed>,
+    relay: Option<Relay>,
     outside: Vec<Outside>,
     forwards: Vec<Forward>,
     dials: Vec<Dial>,
@@ -111,7 +102,7 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    pub(crate) fn new(config: &SwitchConfig) -> io::Result<Self> {
+    pub(crate) fn new(config: &SwitchConfig) -> Self {
         let mut wire = Wire::default();
         let mut settings = Config::new(CARD.into());
         settings.random_seed = config.seed;
@@ -143,7 +134,7 @@ impl Gateway {
         let [first, second, ..] = config.seed.to_le_bytes();
         let outside =
             config.outside.iter().map(|port| Outside { port: *port, listening: Vec::new() });
-        Ok(Self {
+        Self {
             interface,
             outside: outside.collect(),
             sockets,
@@ -156,14 +147,13 @@ impl Gateway {
             time_offset_milliseconds: Some(0),
             skews_milliseconds: BTreeMap::new(),
             answers_names: true,
-            upstream: config.upstream.map(connect_upstream).transpose()?,
-            relayed: VecDeque::new(),
+            relay: Relay::new(config),
             forwards: Vec::new(),
             dials: Vec::new(),
             flows: Vec::new(),
             over: Vec::new(),
             next_id: u16::from_le_bytes([first, second]),
-        })
+        }
     }
 
     /// A port of 127.0.0.1 (`host_port`, or any free one for 0) that leads to the first of `guests` that answers.
@@ -207,7 +197,12 @@ impl Gateway {
     }
 
     /// A frame that the fabric brings.
-    pub(crate) fn receive(&mut self, mut frame: Vec<u8>) {
+    pub(crate) fn receive(&mut self, now: Duration, mut frame: Vec<u8>) {
+        if let Some(relay) = &mut self.relay
+            && relay.receive(instant(now), &frame, self.answers_names)
+        {
+            return;
+        }
         if let Some(own) = self.interface.ipv4_addr() {
             wire::heed_gratuitous_arp(&mut frame, own);
         }
@@ -216,7 +211,7 @@ impl Gateway {
 
     /// Does all that can be done now; what must leave is appended to `frames`.
     pub(crate) fn turn(&mut self, now: Duration, frames: &mut Vec<Vec<u8>>) {
-        let now = Instant::from_micros(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
+        let now = instant(now);
         self.accept_from_host(now);
         self.keep_listening();
         self.interface.poll(now, &mut self.wire, &mut self.sockets);
@@ -239,15 +234,19 @@ impl Gateway {
             self.sockets.remove(handle);
         }
         frames.append(&mut self.wire.leaving);
+        if let Some(relay) = &mut self.relay {
+            relay.turn(now, frames);
+        }
     }
 
     /// How long nothing needs to be done if no descriptor becomes ready and no frame comes.
     pub(crate) fn idle_for(&mut self, now: Duration) -> Option<Duration> {
-        let now = Instant::from_micros(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
+        let now = instant(now);
         let stack: Option<Duration> = self.interface.poll_delay(now, &self.sockets).map(Into::into);
         let dials = self.dials.iter();
         let next_dial = dials.map(|dial| dial.patience.saturating_sub((now - dial.since).into()));
-        next_dial.chain(stack).min()
+        let relay = self.relay.as_mut().and_then(|relay| relay.idle_for(now));
+        next_dial.chain(stack).chain(relay).min()
     }
 
     pub(crate) fn interests(&self) -> Vec<Interest<'_>> {
@@ -256,17 +255,8 @@ impl Gateway {
             read: true,
             write: false,
         });
-        let upstream =
-            self.upstream.iter().map(|it| Interest { fd: it.as_fd(), read: true, write: false });
-        let flows = self.flows.iter().map(|flow| {
-            let guest = self.sockets.get::<tcp::Socket<'_>>(flow.handle);
-            Interest {
-                fd: flow.as_fd(),
-                read: flow.wants_to_read(guest),
-                write: flow.wants_to_write(guest),
-            }
-        });
-        listeners.chain(upstream).chain(flows).collect()
+        let flows = self.flows.iter().map(|flow| flow.interest(&self.sockets));
+        listeners.chain(flows).chain(self.relay.iter().flat_map(Relay::interests)).collect()
     }
 
     fn lease(&mut self) {
@@ -301,30 +291,10 @@ impl Gateway {
             let reply = match names::answer(query, &self.names) {
                 Answer::Reply(reply) => Some(reply),
                 Answer::Nothing => None,
-                Answer::Elsewhere => match &self.upstream {
-                    None => names::refuse(query),
-                    Some(upstream) => {
-                        self.next_id = self.next_id.wrapping_add(1);
-                        relay(&mut self.relayed, upstream, self.next_id, query, from.endpoint);
-                        None
-                    }
-                },
+                Answer::Elsewhere => names::refuse(query),
             };
             if let Some(reply) = reply {
                 let _ = socket.send_slice(&reply, from.endpoint);
-            }
-        }
-        let Some(upstream) = &self.upstream else { return };
-        let mut buffer = [0; 4096];
-        while let Ok(length) = upstream.recv(&mut buffer) {
-            let Some(reply) = buffer.get_mut(..length).filter(|reply| reply.len() >= 2) else {
-                continue;
-            };
-            let id = u16::from_be_bytes([reply[0], reply[1]]);
-            let Some(index) = self.relayed.iter().position(|it| it.own_id == id) else { continue };
-            if let Some(relayed) = self.relayed.remove(index) {
-                reply[..2].copy_from_slice(&relayed.guest_id);
-                let _ = socket.send_slice(reply, relayed.guest);
             }
         }
     }
@@ -425,6 +395,10 @@ impl Gateway {
     }
 }
 
+fn instant(now: Duration) -> Instant {
+    Instant::from_micros(i64::try_from(now.as_micros()).unwrap_or(i64::MAX))
+}
+
 fn udp_socket(port: u16) -> udp::Socket<'static> {
     let buffer = || {
         udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; UDP_DATAGRAMS], vec![0; UDP_BYTES])
@@ -434,7 +408,7 @@ fn udp_socket(port: u16) -> udp::Socket<'static> {
     socket
 }
 
-fn tcp_socket() -> tcp::Socket<'static> {
+pub(crate) fn tcp_socket() -> tcp::Socket<'static> {
     let buffer = || tcp::SocketBuffer::new(vec![0; TCP_BUFFER_BYTES]);
     let mut socket = tcp::Socket::new(buffer(), buffer());
     // Interactive streams (exec, watch) matter more here than a full segment.
@@ -451,35 +425,6 @@ fn connect_host(target: SocketAddr) -> io::Result<TcpStream> {
     host.set_nonblocking(true)?;
     host.set_nodelay(true)?;
     Ok(host)
-}
-
-fn connect_upstream(address: SocketAddr) -> io::Result<UdpSocket> {
-    let any: SocketAddr = match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any)?;
-    socket.connect(address)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket)
-}
-
-fn relay(
-    relayed: &mut VecDeque<Relayed>,
-    upstream: &UdpSocket,
-    own_id: u16,
-    query: &[u8],
-    guest: IpEndpoint,
-) {
-    let mut query = query.to_vec();
-    let Some(id) = query.first_chunk_mut::<2>() else { return };
-    let guest_id = std::mem::replace(id, own_id.to_be_bytes());
-    if upstream.send(&query).is_ok() {
-        if relayed.len() >= RELAYED_MAX {
-            relayed.pop_front();
-        }
-        relayed.push_back(Relayed { own_id, guest_id, guest });
-    }
 }
 
 /// A dynamic port that none of `handles` uses.

@@ -9,8 +9,8 @@
 //! Deliberately elsewhere: starting QEMU (`podium-qemu-tests`), and any packet of a pod on a real machine: the kernel moves
 //! those.
 //!
-//! Invariants: a frame never leaves by the port it came in; the gateway reaches no host port that was not named; all
-//! host-side listeners are on 127.0.0.1.
+//! Invariants: a frame never leaves by the port it came in; without [`Outbound`] the gateway reaches no host port that was not
+//! named; no flow is relayed to a link-local or cloud metadata address; all host-side listeners are on 127.0.0.1.
 
 pub mod capture;
 mod dhcp;
@@ -18,6 +18,7 @@ pub mod fabric;
 mod flow;
 pub mod gateway;
 mod names;
+mod outbound;
 mod port;
 pub mod router;
 mod run;
@@ -26,6 +27,7 @@ mod sntp;
 pub use capture::{Capture, Captured};
 pub use dhcp::Lease;
 pub use fabric::{LinkCondition, PortId};
+pub use outbound::{HOST_ADDRESS, Outbound, is_metadata};
 pub use router::Routing;
 pub use run::{Counters, Switch, SwitchError};
 
@@ -89,8 +91,8 @@ pub struct SwitchConfig {
     pub outside: Vec<OutsidePort>,
     /// Names that the gateway's DNS answers, lower case, without a trailing dot.
     pub names: Vec<(String, Ipv4Addr)>,
-    /// Where other names are asked; without it they do not exist.
-    pub upstream: Option<SocketAddr>,
+    /// Outbound TCP, UDP and DNS through the host. Without it the VMs are isolated, and other names do not exist.
+    pub outbound: Option<Outbound>,
     /// Decides which frames bad links lose, duplicate and hold back, so that a failing run can be repeated.
     pub seed: u64,
 }

@@ -6,8 +6,12 @@
 use std::net::Ipv4Addr;
 
 const HEADER_BYTES: usize = 12;
-const TYPE_A: u16 = 1;
-const NO_SUCH_NAME: u8 = 3;
+pub(crate) const TYPE_A: u16 = 1;
+pub(crate) const TYPE_AAAA: u16 = 28;
+pub(crate) const NO_ERROR: u8 = 0;
+pub(crate) const SERVER_FAILURE: u8 = 2;
+pub(crate) const NO_SUCH_NAME: u8 = 3;
+pub(crate) const REFUSED: u8 = 5;
 /// Short: a rig that is taken down and up again may give a name another address.
 const TTL_SECONDS: u32 = 5;
 
@@ -23,25 +27,31 @@ pub(crate) enum Answer {
 }
 
 pub(crate) fn answer(query: &[u8], names: &[(String, Ipv4Addr)]) -> Answer {
-    let Some((name, kind, question_end)) = question(query) else { return Answer::Nothing };
+    let Some((name, kind, _)) = question(query) else { return Answer::Nothing };
     let Some((_, address)) = names.iter().find(|(known, _)| *known == name) else {
         return Answer::Elsewhere;
     };
-    let mut reply = head(query, question_end, 0, u16::from(kind == TYPE_A));
-    if kind == TYPE_A {
+    let addresses = (kind == TYPE_A).then_some(*address);
+    response(query, NO_ERROR, addresses.as_slice()).map_or(Answer::Nothing, Answer::Reply)
+}
+
+/// Builds a response with this response code and one A record for each address.
+pub(crate) fn response(query: &[u8], code: u8, addresses: &[Ipv4Addr]) -> Option<Vec<u8>> {
+    let (_, _, question_end) = question(query)?;
+    let mut reply = head(query, question_end, code, u16::try_from(addresses.len()).ok()?);
+    for address in addresses {
         // A pointer to the question's name, type A, class IN.
         reply.extend_from_slice(&[0xc0, 0x0c, 0, 1, 0, 1]);
         reply.extend_from_slice(&TTL_SECONDS.to_be_bytes());
         reply.extend_from_slice(&[0, 4]);
         reply.extend_from_slice(&address.octets());
     }
-    Answer::Reply(reply)
+    Some(reply)
 }
 
 /// "No such name", for a query that [`answer`] called [`Answer::Elsewhere`] when there is no elsewhere.
 pub(crate) fn refuse(query: &[u8]) -> Option<Vec<u8>> {
-    let (_, _, question_end) = question(query)?;
-    Some(head(query, question_end, NO_SUCH_NAME, 0))
+    response(query, NO_SUCH_NAME, &[])
 }
 
 fn head(query: &[u8], question_end: usize, code: u8, answers: u16) -> Vec<u8> {
@@ -58,7 +68,7 @@ fn head(query: &[u8], question_end: usize, code: u8, answers: u16) -> Vec<u8> {
 }
 
 /// The first question's name (lower case, dotted), type, and where it ends.
-fn question(query: &[u8]) -> Option<(String, u16, usize)> {
+pub(crate) fn question(query: &[u8]) -> Option<(String, u16, usize)> {
     let is_query = query.get(2)? & 0xf8 == 0;
     let count = u16::from_be_bytes(query.get(4..6)?.try_into().ok()?);
     if !is_query || count == 0 {
@@ -89,10 +99,10 @@ fn question(query: &[u8]) -> Option<(String, u16, usize)> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn query(name: &str, kind: u16) -> Vec<u8> {
+    pub(crate) fn query(name: &str, kind: u16) -> Vec<u8> {
         let mut bytes = vec![0xab, 0xcd, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in name.split('.') {
             bytes.push(u8::try_from(label.len()).expect("a short label"));

@@ -8,7 +8,7 @@
 //!
 //! Pure: a frame and the time in, frames out. It knows the subnets and nothing else: a packet for a pod's or a Service's address is lost
 //! here, as at any router that nobody has told of them. Where an address is, it learns by ARP and neighbour discovery (RFC 826, 4861),
-//! unasked announcements included.
+//! unasked announcements included. Its default route for addresses outside the rig is the gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,7 +19,7 @@ use smoltcp::wire::{
     Ipv4Packet, UdpPacket,
 };
 
-use crate::{MacAddress, PortId, SwitchConfig};
+use crate::{MacAddress, PortId, SwitchConfig, gateway, outbound};
 
 mod ipv6;
 mod nat;
@@ -167,7 +167,13 @@ impl Router {
         let (source, destination) = (packet.src_addr(), packet.dst_addr());
         self.learn(source.into(), from);
         packet.set_hop_limit(packet.hop_limit().checked_sub(1).filter(|left| *left > 0)?);
-        if ![source, destination].contains(&self.gateway) {
+        let gateway_port = PortId(self.subnets.len() - 1);
+        if from.port != gateway_port && !outbound::is_internal(self.gateway, destination) {
+            packet.fill_checksum();
+            let frame = frame(MacAddress(gateway::CARD.0), EthernetProtocol::Ipv4, packet.as_ref());
+            return Some(vec![Output::Passed(gateway_port, frame)]);
+        }
+        if from.port != gateway_port && destination != self.gateway {
             let is_hidden = |subnet: u8| self.routing.translated.contains(&subnet);
             if self.subnet_of(destination.into()).is_some_and(is_hidden) {
                 return None;

@@ -82,7 +82,7 @@ impl Switch {
             Port::bind(port).map_err(|error| SwitchError::Bind(port.switch_path.clone(), error))
         };
         let ports = config.ports.iter().map(bind).collect::<Result<Vec<Port>, _>>()?;
-        let gateway = Gateway::new(config).map_err(SwitchError::Gateway)?;
+        let gateway = Gateway::new(config);
         let (waker, woken) = wake_pair().map_err(SwitchError::Gateway)?;
         let (commands, orders) = mpsc::channel();
         let counters = Arc::new(Counters::default());
@@ -296,7 +296,7 @@ impl Worker {
         for delivery in frames {
             self.recorders.iter().for_each(|recorder| recorder.record(now, &delivery));
             if delivery.to == self.gateway_port {
-                self.gateway.receive(delivery.frame);
+                self.gateway.receive(now, delivery.frame);
             } else if let Some(port) = self.ports.get_mut(delivery.to.0) {
                 port.send(delivery.frame);
             }

@@ -1,11 +1,14 @@
 //! The switch as a VM sees it: a smoltcp host on the other end of a port's sockets.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant as Clock};
 
-use podium_switch::{Lease, MacAddress, OutsidePort, PortConfig, PortId, Switch, SwitchConfig};
+use podium_switch::{
+    HOST_ADDRESS, Lease, MacAddress, Outbound, OutsidePort, PortConfig, PortId, Switch,
+    SwitchConfig,
+};
 use smoltcp::iface::{Config, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::socket::{dhcpv4, tcp, udp};
@@ -14,6 +17,7 @@ use smoltcp::wire::{EthernetAddress, IpCidr};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 10);
+const REMOTE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(203, 0, 113, 7), 443);
 const DEADLINE: Duration = Duration::from_secs(60);
 
 struct Card(UnixDatagram, std::path::PathBuf);
@@ -79,6 +83,17 @@ struct Guest {
 
 impl Guest {
     fn boot(outside: Vec<OutsidePort>) -> Self {
+        Self::boot_with(outside, None)
+    }
+
+    /// A VM for which `server` stands in for [`REMOTE`] and the nameserver. Nothing else is reachable.
+    fn online(server: SocketAddr) -> Self {
+        let stand_ins = Some([(REMOTE.into(), server), (server, server)].into());
+        let outbound = Outbound { nameservers: vec![server], stand_ins, ..Outbound::default() };
+        Self::boot_with(Vec::new(), Some(outbound))
+    }
+
+    fn boot_with(outside: Vec<OutsidePort>, outbound: Option<Outbound>) -> Self {
         let folder = tempfile::tempdir().expect("a folder for the sockets");
         let port = PortConfig {
             mac: MacAddress::of_vm(0),
@@ -96,7 +111,7 @@ impl Guest {
             routing: podium_switch::Routing::default(),
             outside,
             names: vec![("registry.test".to_owned(), GATEWAY)],
-            upstream: None,
+            outbound,
             seed: 1,
         })
         .expect("start the switch");
@@ -143,6 +158,7 @@ impl Guest {
                 addresses.push(IpCidr::Ipv4(config.address)).expect("room for one address");
             });
             assert_eq!(config.router, Some(GATEWAY));
+            self.interface.routes_mut().add_default_ipv4_route(GATEWAY).expect("a route");
         }
         // The card has no descriptor that smoltcp waits for; give the switch's thread the processor.
         std::thread::yield_now();
@@ -151,6 +167,14 @@ impl Guest {
     fn tcp(&mut self) -> SocketHandle {
         let buffer = || tcp::SocketBuffer::new(vec![0; 65536]);
         self.sockets.add(tcp::Socket::new(buffer(), buffer()))
+    }
+
+    fn connect(&mut self, destination: SocketAddrV4) -> SocketHandle {
+        let handle = self.tcp();
+        let port = 40000 + u16::try_from(self.sockets.iter().count()).expect("few sockets");
+        let socket = self.sockets.get_mut::<tcp::Socket<'_>>(handle);
+        socket.connect(self.interface.context(), destination, port).expect("connect");
+        handle
     }
 
     fn socket(&mut self, handle: SocketHandle) -> &mut tcp::Socket<'static> {
@@ -180,11 +204,68 @@ fn a_vm_gets_its_lease() {
 
 #[test]
 fn a_vm_reaches_a_named_host_port_and_half_closes() {
-    let mut guest = Guest::boot(vec![echo_server()]);
-    let handle = guest.tcp();
-    let Guest { interface, sockets, .. } = &mut guest;
-    let socket = sockets.get_mut::<tcp::Socket<'_>>(handle);
-    socket.connect(interface.context(), (GATEWAY, 5000), 40000).expect("connect");
+    assert_echoes(&mut Guest::boot(vec![echo_server()]), SocketAddrV4::new(GATEWAY, 5000));
+}
+
+#[test]
+fn outbound_tcp_reaches_remote_servers_the_host_and_the_nameserver() {
+    let server = echo_server().target;
+    let mut guest = Guest::online(server);
+    assert_echoes(&mut guest, REMOTE);
+    assert_echoes(&mut guest, SocketAddrV4::new(HOST_ADDRESS, server.port()));
+    assert_echoes(&mut guest, SocketAddrV4::new(GATEWAY, 53));
+}
+
+#[test]
+fn outbound_tcp_accepts_a_burst_of_connections() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen");
+    let mut guest = Guest::online(listener.local_addr().expect("bound"));
+    let handles: Vec<_> = (0..100).map(|_| guest.connect(REMOTE)).collect();
+    guest.until("connections", |guest| handles.iter().all(|it| guest.socket(*it).may_send()));
+}
+
+#[test]
+fn outbound_tcp_to_a_closed_port_is_refused_before_the_handshake() {
+    let closed =
+        socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
+    closed.bind(&SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0).into()).expect("bind");
+    let mut guest = Guest::online(closed.local_addr().expect("bound").as_socket().expect("IP"));
+    let handle = guest.connect(REMOTE);
+    guest.until("a reply", |guest| guest.socket(handle).state() != tcp::State::SynSent);
+    assert_eq!(guest.socket(handle).state(), tcp::State::Closed);
+}
+
+fn established() -> (Guest, SocketHandle, TcpStream) {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen");
+    let mut guest = Guest::online(listener.local_addr().expect("bound"));
+    let handle = guest.connect(REMOTE);
+    guest.until("a connection", |guest| guest.socket(handle).may_send());
+    (guest, handle, listener.accept().expect("accept").0)
+}
+
+#[test]
+fn outbound_tcp_delivers_data_that_precedes_a_reset() {
+    let (mut guest, handle, mut server) = established();
+    server.write_all(b"denied").expect("write");
+    socket2::SockRef::from(&server).set_linger(Some(Duration::ZERO)).expect("linger");
+    drop(server);
+    guest.until("the reset", |guest| guest.socket(handle).state() == tcp::State::Closed);
+    assert_eq!(guest.socket(handle).recv_queue(), 6);
+}
+
+#[test]
+fn outbound_tcp_keeps_sending_after_the_server_half_closes() {
+    let (mut guest, handle, mut server) = established();
+    server.shutdown(Shutdown::Write).expect("shut down");
+    guest.until("the FIN", |guest| guest.socket(handle).state() == tcp::State::CloseWait);
+    let sent = guest.socket(handle).send_slice(&[7; 60000]).expect("send");
+    guest.socket(handle).close();
+    guest.until("the last ACK", |guest| guest.socket(handle).state() == tcp::State::Closed);
+    assert_eq!(server.read_to_end(&mut Vec::new()).expect("read"), sent);
+}
+
+fn assert_echoes(guest: &mut Guest, destination: SocketAddrV4) {
+    let handle = guest.connect(destination);
     let sent: Vec<u8> = (0..2_000_000u32).map(|index| (index % 251) as u8).collect();
     let (mut offset, mut received) = (0, Vec::new());
     guest.until("echo", |guest| {

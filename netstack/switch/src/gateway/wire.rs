@@ -11,13 +11,13 @@ use smoltcp::wire::{ArpOperation, ArpPacket, EthernetFrame, EthernetProtocol};
 const FRAME_BYTES_MAX: usize = 1514;
 
 #[derive(Debug, Default)]
-pub(super) struct Wire {
-    pub(super) arriving: VecDeque<Vec<u8>>,
-    pub(super) leaving: Vec<Vec<u8>>,
+pub(crate) struct Wire {
+    pub(crate) arriving: VecDeque<Vec<u8>>,
+    pub(crate) leaving: Vec<Vec<u8>>,
 }
 
-pub(super) struct Arrived(Vec<u8>);
-pub(super) struct Leaving<'a>(&'a mut Vec<Vec<u8>>);
+pub(crate) struct Arrived(Vec<u8>);
+pub(crate) struct Leaving<'a>(&'a mut Vec<Vec<u8>>);
 
 /// smoltcp learns only from ARP that is for its own address, and hosts also from a gratuitous one: that becomes an answer to it.
 pub(super) fn heed_gratuitous_arp(frame: &mut [u8], own: Ipv4Addr) {

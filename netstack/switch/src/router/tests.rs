@@ -30,7 +30,7 @@ fn fabric() -> Fabric {
         routing: Routing { ipv6: true, translated: [2].into() },
         outside: Vec::new(),
         names: Vec::new(),
-        upstream: None,
+        outbound: None,
         seed: 1,
     };
     let mut fabric = Fabric::new(4, 1).with(Router::of(&config));
@@ -120,4 +120,21 @@ fn each_open_subnet_is_told_its_prefix() {
     fabric().release(Duration::ZERO, &mut out);
     let told: Vec<_> = out.iter().map(|it| (it.to.0, it.frame.last_chunk().copied())).collect();
     assert_eq!(told, [0, 1].map(|it| (usize::from(it), Some(ipv6::prefix(it).octets()))));
+}
+
+#[test]
+fn every_subnet_reaches_the_outside_through_the_gateway() {
+    let mut fabric = fabric();
+    for (port, machine) in MACHINES.into_iter().enumerate() {
+        for remote in ["203.0.113.7:7", "10.77.255.1:7"] {
+            assert_eq!(
+                routed(&mut fabric, 0, port, [machine, remote]),
+                Some((GATEWAY_PORT, machine.to_owned()))
+            );
+            assert_eq!(
+                routed(&mut fabric, 0, GATEWAY_PORT, [remote, machine]),
+                Some((port, remote.to_owned()))
+            );
+        }
+    }
 }
