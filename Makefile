@@ -73,7 +73,7 @@ endef
 
 .PHONY: help up down image release test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
-	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort)"
+	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
 	@echo "make image   build the OS image into $(IMAGE)"
 	@echo "make release all that is published, in $(RELEASED) (PODIUM_RELEASE_KEY=FILE, or THROW_AWAY=1)"
@@ -86,7 +86,8 @@ help:
 	@echo "make sim     repeat one simulated run          (SEED=$(SEED) STEPS=$(STEPS))"
 
 up: image run-deps
-	$(PODIUM) up --name $(NAME) --nodes $(NODES) --memory $(MEMORY) $(addprefix --forward ,$(FORWARD))
+	$(PODIUM) up --name $(NAME) --nodes $(NODES) --memory $(MEMORY) $(addprefix --forward ,$(FORWARD)) \
+	$(addprefix --disk ,$(DISK)) $(if $(filter-out 0,$(OFFLINE)),--offline)
 
 down:
 	$(PODIUM) down --name $(NAME)

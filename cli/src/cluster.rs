@@ -76,7 +76,7 @@ pub(crate) enum Command {
     Replace(machine::Machine),
     /// Shut a stolen machine out for good.
     Expel(machine::Machine),
-    /// Put images of containers on all machines, out of files; or show which were.
+    /// Load container images onto all machines, by name or from archives; or list the loaded ones.
     Load(load::Options),
     /// Let a loaded image go when the disk is short, as any other.
     Unload(load::Unload),

@@ -12,8 +12,10 @@ use crate::cluster_name;
 mod boot;
 mod capture;
 pub(crate) mod control;
+mod disk;
 mod fault;
 mod list;
+mod network;
 mod snapshot;
 pub(crate) mod supervise;
 mod up;
@@ -26,7 +28,7 @@ pub(crate) const DEFAULT: &str = "demo";
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Rig: boot a cluster in QEMU and wait until it is ready.
-    Up(up::Options),
+    Up(Box<up::Options>),
     /// Rig: shut a cluster down; its disks stay.
     Down(up::Down),
     /// Rig: show all clusters of this host and `--dir`, up or down.

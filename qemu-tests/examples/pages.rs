@@ -23,8 +23,8 @@ use podium_qemu_tests::tools::Tool;
 const FIRST: &str = "first-application";
 /// It switches a machine off, and leaves it so if it fails.
 const LAST: &str = "repair";
-/// What `make up FORWARD=8080:30080` runs, as the pages ask for it.
-const UP: [&str; 3] = ["up", "--forward", "8080:30080"];
+/// What `make up FORWARD=8080:30080` runs, as the pages ask for it, but offline.
+const UP: [&str; 4] = ["up", "--offline", "--forward", "8080:30080"];
 /// An emulated cluster takes half of that to see that a machine is gone. Each promise that is broken costs all of it.
 const PATIENCE: Duration = Duration::from_secs(90);
 

@@ -145,6 +145,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "podium-backup",
             "podium-image",
+            "podium-images",
             "podium-init",
             "podium-peer",
             "podium-qemu-tests",

@@ -1,4 +1,4 @@
-//! `podium load` and `podium unload`: images of containers, put on machines out of files instead of a registry.
+//! `podium load` and `podium unload`: container images that this host uploads to the machines, from archives or pulled by name.
 //!
 //! Each machine gets the file as it is, and reads and checks it by itself. Nothing of it goes through the store.
 
@@ -18,6 +18,8 @@ use crate::connect::{Api, Where};
 use crate::exit::Exit;
 use crate::{output, progress};
 
+mod pull;
+
 /// What is read of a file at once.
 const PIECE_BYTES: usize = 256 * 1024;
 /// Machines that are asked at a time; all bytes pass one of them.
@@ -28,8 +30,8 @@ const LIMIT: Duration = Duration::from_secs(1800);
 /// What to load. Without any: what is loaded.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Files of `docker save` and OCI archives, `-` for standard input; folders with an OCI layout, or of `podium bundle`.
-    #[arg(value_name = "ARCHIVE")]
+    /// Image names, which are pulled on this host; files of `docker save` and OCI archives, `-` for standard input; folders with an OCI layout, or of `podium bundle`.
+    #[arg(value_name = "IMAGE|ARCHIVE")]
     archives: Vec<PathBuf>,
     /// What the only image is to be called, instead of what its archive says.
     #[arg(long = "as", value_name = "IMAGE", requires = "archives")]
@@ -67,8 +69,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.called.is_some() && options.archives.len() > 1 {
         return Err(Exit::Usage.because("--as names the image of one archive"));
     }
-    let (api, archives) = (options.on.at.api(dir)?, Archives::open(&options.archives)?);
+    let api = options.on.at.api(dir)?;
     let machines = machines(&api, &options.on.machines)?;
+    let archives = Archives::open(&options.archives)?;
     let answers = match options.archives.is_empty() {
         true => ask(&machines, |machine| api.read(&path(machine, None)))?,
         false => archives.send(&api, &machines, options.called.as_deref())?,
@@ -97,7 +100,13 @@ impl Archives {
         let mut all = Vec::new();
         for path in paths {
             let name = path.display().to_string();
-            let file = progress::during(&format!("reading {name}"), || open(path));
+            let file = match pull::reference(path) {
+                Some(image) => {
+                    progress::during(&format!("pulling {image}"), || pull::archive(&image))
+                        .map(Some)
+                }
+                None => progress::during(&format!("reading {name}"), || open(path)),
+            };
             all.extend(file.with_context(|| name.clone())?.map(|file| (name, file)));
         }
         Ok(Self(all))

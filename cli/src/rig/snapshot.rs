@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::cluster::load::Archives;
 use crate::exit::Exit;
 use crate::rig::control::{self, Event, Request};
+use crate::rig::network::{Access, Network};
 use crate::rig::{Name, up};
 use crate::{cluster_name, output, progress};
 
@@ -58,6 +59,8 @@ pub(crate) struct Load {
     /// The port of 127.0.0.1 for the cluster's API, at whichever machine answers; any free one if left out.
     #[arg(long, default_value_t = 0)]
     port: u16,
+    #[command(flatten)]
+    network: Network,
     /// Put the cluster into your kubeconfig, until `podium down --delete`.
     #[arg(long)]
     merge: bool,
@@ -68,13 +71,21 @@ impl Load {
     pub(crate) fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
         let snapshot = Snapshot::open(&layout.snapshots().join(&self.snapshot))?;
         let image = self.image.clone().unwrap_or_else(|| layout.default_image());
-        snapshot.load(&LoadOptions { api_port: self.port, ..LoadOptions::new(layout, image) })
+        let Access { outbound, outside, .. } =
+            if snapshot.was_online() { self.network.access() } else { Access::default() };
+        snapshot.load(&LoadOptions {
+            outbound,
+            outside,
+            api_port: self.port,
+            ..LoadOptions::new(layout, image)
+        })
     }
 
     fn words(&self) -> Vec<OsString> {
         let mut words: Vec<OsString> = vec!["load".into(), self.snapshot.clone().into()];
         words.extend(["--name".into(), self.name.name.clone().into()]);
         words.extend(["--port".into(), self.port.to_string().into()]);
+        words.extend(self.network.arguments());
         if let Some(image) = &self.image {
             words.extend(["--image".into(), image.into()]);
         }

@@ -16,6 +16,7 @@ use podium_qemu_tests::Cluster;
 use podium_qemu_tests::layout::Layout;
 use podium_qemu_tests::links::machine_name;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::progress;
 use crate::rig::boot::{self, Boot};
@@ -33,6 +34,8 @@ const READY_LIMIT_EACH: Duration = Duration::from_secs(60);
 const SHUT_DOWN_LIMIT: Duration = Duration::from_secs(90);
 /// From the API's word that a node is Ready to its own.
 const REPORT_LIMIT: Duration = Duration::from_secs(15);
+/// Every outbound flow takes a file descriptor, and the usual soft limit is 1024.
+const DESCRIPTORS: u64 = 8192;
 /// How long a signal may go unnoticed.
 const TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
@@ -40,7 +43,7 @@ const TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 #[derive(Debug, Subcommand)]
 pub(crate) enum Beginning {
     /// Its machines boot.
-    Up(up::Options),
+    Up(Box<up::Options>),
     /// They go on from a snapshot.
     Load(snapshot::Load),
 }
@@ -57,7 +60,7 @@ impl Beginning {
     fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
         match self {
             Self::Up(options) => {
-                let mut cluster = Cluster::prepare(&options.cluster(layout))?;
+                let mut cluster = Cluster::prepare(&options.cluster(layout)?)?;
                 for ports in &options.forwards {
                     cluster.forward(*ports)?;
                 }
@@ -71,6 +74,9 @@ impl Beginning {
 
 /// Runs a rig until it is told to end.
 pub(crate) fn run(dir: &Path, beginning: &Beginning) -> anyhow::Result<()> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.map(|it| it.max(DESCRIPTORS).min(maximum.unwrap_or(u64::MAX)));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum }).context("raise RLIMIT_NOFILE")?;
     let layout = Layout::new(dir, beginning.name())?;
     std::fs::create_dir_all(layout.cluster())?;
     let folder = tempfile::Builder::new().prefix("podium-control-").tempdir_in("/tmp")?;

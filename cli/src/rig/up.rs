@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use podium_image::bundle::Bundle;
+use podium_init::config::document::Machine;
 use podium_qemu_tests::ClusterOptions;
 use podium_qemu_tests::boot::Firmware;
 use podium_qemu_tests::cluster::Application;
@@ -21,7 +22,8 @@ use crate::cluster::load::Archives;
 use crate::connect::Secrets;
 use crate::kubeconfig::merge;
 use crate::rig::control::{self, Connection, Event, Request};
-use crate::rig::{self, Name};
+use crate::rig::network::{Access, Network};
+use crate::rig::{self, Name, disk};
 use crate::{output, progress};
 
 /// What the supervisor has said, in the cluster's folder.
@@ -43,6 +45,14 @@ pub(crate) struct Options {
     /// Virtual processors of each machine.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) cpus: u32,
+    /// Size of each machine's sparse disk, such as 100G; existing disks grow to it. 64G for a new cluster if left out.
+    #[arg(long, value_name = "SIZE", value_parser = disk::mebibytes)]
+    disk: Option<u64>,
+    #[command(flatten)]
+    network: Network,
+    /// A PEM file with additional CAs for the machines to trust, such as that of a proxy that inspects TLS.
+    #[arg(long, value_name = "FILE")]
+    ca_certificates: Option<PathBuf>,
     /// Boot the disk image through UEFI firmware, as a real machine does, instead of QEMU's quicker way.
     #[arg(long)]
     pub(crate) uefi: bool,
@@ -77,7 +87,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE")]
     pub(crate) image_archive: Vec<PathBuf>,
     /// Images that all machines get when the cluster is ready, as by `podium load`; may be given more than once.
-    #[arg(long, value_name = "ARCHIVE")]
+    #[arg(long, value_name = "IMAGE|ARCHIVE")]
     load: Vec<PathBuf>,
     /// Start no registry, whose programs and images come from Debian the first time.
     #[arg(long, conflicts_with = "image_archive")]
@@ -104,12 +114,27 @@ pub(crate) struct Down {
 }
 
 impl Options {
-    /// The rig's options.
-    pub(crate) fn cluster(&self, layout: Layout) -> ClusterOptions {
+    /// The rig's options. Grows existing disks if `--disk` asks for that.
+    pub(crate) fn cluster(&self, layout: Layout) -> anyhow::Result<ClusterOptions> {
         let image = self.image.clone().unwrap_or_else(|| layout.default_image());
         let hidden = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
         let subnets = self.subnets.iter().cloned().chain(hidden).collect();
-        ClusterOptions {
+        let Access { outbound, outside, proxy } = self.network.access();
+        let read = |path: &PathBuf| {
+            std::fs::read_to_string(path)
+                .with_context(|| format!("--ca-certificates {}", path.display()))
+        };
+        let certificates = self.ca_certificates.as_ref().map(read).transpose()?;
+        let machine = (proxy.is_some() || certificates.is_some()).then(|| Machine {
+            proxy,
+            certificates,
+            ..Machine::default()
+        });
+        let options = ClusterOptions {
+            outbound,
+            outside,
+            machine,
+            disk_mebibytes: disk::prepare(&layout, self.nodes, self.disk)?,
             wiring: Wiring { subnets, ipv6: self.ipv6 },
             machines: self.nodes,
             memory_mebibytes: self.memory,
@@ -124,7 +149,8 @@ impl Options {
                 image_archives: self.image_archive.clone(),
             },
             ..ClusterOptions::new(layout, image)
-        }
+        };
+        options.with_single_cluster()
     }
 
     /// With the parts of the bundle in its place. A cluster that has formed before has its manifests.
@@ -160,6 +186,11 @@ impl Options {
         }
         words.extend(self.ipv6.then(|| "--ipv6".into()));
         words.extend(self.no_registry.then(|| "--no-registry".into()));
+        words.extend(self.network.arguments());
+        words.extend(self.disk.map(|mebibytes| format!("--disk={mebibytes}M").into()));
+        if let Some(file) = &self.ca_certificates {
+            words.extend(["--ca-certificates".into(), file.into()]);
+        }
         if let Some(expect) = self.expect {
             words.extend(["--expect".into(), expect.to_string().into()]);
         }
@@ -188,6 +219,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             name = layout.name()
         );
     }
+    options.network.report_proxy();
     start(dir, &layout, options.words(), options.merge, &Archives::open(&options.load)?)
 }
 

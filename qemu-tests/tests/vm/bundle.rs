@@ -54,7 +54,7 @@ fn a_bundle_becomes_clusters_that_have_its_images() -> anyhow::Result<()> {
     let image = image()?.display().to_string();
     podium(&["bundle", &bundle, "--apply", &manifests, "--from", &archive, "--image", &image])?;
 
-    podium(&["up", "--name", NAMES[0], "--nodes", "1", "--bundle", &bundle])?;
+    podium(&["up", "--offline", "--name", NAMES[0], "--nodes", "1", "--bundle", &bundle])?;
     succeeds(&kubectl(NAMES[0])?, "pod/first")?;
 
     podium(&["snapshot", "save", NAMES[0], "--name", NAMES[0]])?;

@@ -10,6 +10,7 @@ mod kernel;
 mod kills;
 mod mounts;
 mod network;
+mod outbound;
 mod power;
 mod recorder;
 mod recovery;

@@ -1,0 +1,124 @@
+//! `podium load IMAGE`: pulls an image into an archive on this host, with the credentials of `docker login` or `podman login`.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+use podium_images::{Config, Credential, Platform, Reference};
+use serde_json::Value;
+
+use crate::progress;
+
+/// The key under which Docker stores the login for Docker Hub.
+const DOCKER_HUB: &str = "https://index.docker.io/v1/";
+const ARCHIVE_EXTENSIONS: [&str; 6] = [".tar", ".tgz", ".gz", ".xz", ".zst", ".oci"];
+
+/// The image that an argument names. An existing path wins, and a mistyped path is not sent to a registry.
+pub(super) fn reference(argument: &Path) -> Option<Reference> {
+    let text = argument.to_str()?;
+    let is_path = argument.symlink_metadata().is_ok()
+        || text.starts_with(['.', '/', '-'])
+        || ARCHIVE_EXTENSIONS.iter().any(|extension| text.ends_with(extension))
+        || (!text.contains(':') && argument.parent().is_some_and(Path::is_dir));
+    text.parse().ok().filter(|_| !is_path)
+}
+
+/// Pulls the image into an unlinked temporary file.
+pub(super) fn archive(reference: &Reference) -> anyhow::Result<File> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("image.tar");
+    // The machines' architecture, whatever this host's is.
+    let platform = Platform { architecture: "amd64".to_owned(), ..Platform::host() };
+    let (config, credentials) = (Config::default(), credentials(reference));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(podium_images::save(&config, reference, &platform, &credentials, &path))?;
+    Ok(File::open(path)?)
+}
+
+fn credentials(reference: &Reference) -> Vec<Credential> {
+    let configs: Vec<_> =
+        config_files().filter_map(|it| std::fs::read_to_string(it).ok()).collect();
+    let server = if reference.host() == "docker.io" { DOCKER_HUB } else { reference.host() };
+    let mut credentials = Vec::new();
+    for program in configs.iter().filter_map(|config| helper(config, server)) {
+        match run_helper(Command::new(&program), server) {
+            Ok(credential) => credentials.extend(credential),
+            // A locked keyring must not block the pull of a public image.
+            Err(error) => progress::note(format!("ignoring {program}: {error:#}")),
+        }
+    }
+    credentials.extend(podium_images::credentials_for(&configs, reference));
+    credentials
+}
+
+fn config_files() -> impl Iterator<Item = PathBuf> {
+    let path = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+    let docker = path("DOCKER_CONFIG").or_else(|| Some(path("HOME")?.join(".docker")));
+    let podman = path("REGISTRY_AUTH_FILE")
+        .or_else(|| Some(path("XDG_RUNTIME_DIR")?.join("containers/auth.json")));
+    docker.map(|directory| directory.join("config.json")).into_iter().chain(podman)
+}
+
+/// The credential helper that a Docker config selects for `server`.
+fn helper(config: &str, server: &str) -> Option<String> {
+    let config: Value = serde_json::from_str(config).ok()?;
+    let name = config["credHelpers"][server].as_str().or(config["credsStore"].as_str())?;
+    (!name.is_empty()).then(|| format!("docker-credential-{name}"))
+}
+
+fn run_helper(mut helper: Command, server: &str) -> anyhow::Result<Option<Credential>> {
+    let mut child = helper.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    // A helper that exits without reading is judged by its output.
+    let _ = child.stdin.take().map(|mut input| input.write_all(server.as_bytes()));
+    let output = child.wait_with_output()?;
+    if output.stdout.starts_with(b"credentials not found") {
+        return Ok(None);
+    }
+    ensure!(output.status.success(), "{}", output.status);
+    let login: Value = serde_json::from_slice(&output.stdout).context("its output is not JSON")?;
+    let field = |name: &str| login[name].as_str().filter(|it| !it.is_empty()).map(str::to_owned);
+    Ok(field("Username")
+        .zip(field("Secret"))
+        .map(|(username, password)| Credential { username, password }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_not_taken_for_image_names() {
+        for path in ["-", "src", "src/missing", "./nginx", "/missing", "web.tar", "out/web.tar.gz"]
+        {
+            assert_eq!(reference(Path::new(path)), None, "{path}");
+        }
+        for name in ["nginx", "nginx:1.27", "src/web:1", "ghcr.io/a/b", "localhost:5000/web"] {
+            assert!(reference(Path::new(name)).is_some(), "{name}");
+        }
+    }
+
+    #[test]
+    fn per_registry_helper_overrides_the_default_store() {
+        let config = r#"{"credsStore": "pass", "credHelpers": {"gcr.io": "gcloud", "a.test": ""}}"#;
+        assert_eq!(helper(config, "gcr.io").as_deref(), Some("docker-credential-gcloud"));
+        assert_eq!(helper(config, DOCKER_HUB).as_deref(), Some("docker-credential-pass"));
+        assert_eq!(helper(config, "a.test"), None);
+    }
+
+    #[test]
+    fn helper_gets_the_server_and_returns_a_login_or_none() -> anyhow::Result<()> {
+        let run = |script| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", script]);
+            run_helper(shell, "a.test")
+        };
+        let login = run(r#"printf '{"Username": "%s", "Secret": "%s"}' "$0" "$(cat)""#)?
+            .context("a login")?;
+        assert_eq!([login.username, login.password], ["get", "a.test"]);
+        assert_eq!(run("echo credentials not found in native keychain; exit 1")?, None);
+        assert!(run("exit 1").is_err());
+        Ok(())
+    }
+}
