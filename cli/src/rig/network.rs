@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_init::config::document::Proxy;
 use podium_qemu_tests::cluster::{GATEWAY, HOST_NAME, Outbound, OutsidePort, is_metadata};
-use reqwest::Url;
+use podium_tls::Url;
 
 use crate::progress;
 
@@ -107,15 +107,11 @@ fn proxy_url(environment: Environment<'_>) -> anyhow::Result<Option<Url>> {
     Ok(Some(url))
 }
 
-/// `NO_PROXY` in the form of `machine.proxy.except`, which has no wildcards or ports.
+/// The entries of `NO_PROXY` that `machine.proxy.except` accepts.
 fn no_proxy(environment: Environment<'_>) -> Vec<String> {
     let list = environment("NO_PROXY").or_else(|| environment("no_proxy")).unwrap_or_default();
-    let normalize = |entry: &str| {
-        let with_port = entry.split_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-        with_port.map_or(entry, |(host, _)| host).replace("*.", ".")
-    };
     let entries = list.split(',').flat_map(str::split_whitespace);
-    entries.filter(|it| it.chars().all(|c| c.is_ascii_graphic())).map(normalize).collect()
+    entries.filter(|it| it.chars().all(|c| c.is_ascii_graphic())).map(str::to_owned).collect()
 }
 
 fn loopback_address(url: &Url) -> Option<SocketAddr> {
@@ -170,7 +166,7 @@ mod tests {
         assert_eq!(url, "http://squid:3129");
         assert_eq!(
             except[except.len() - 5..],
-            [HOST_NAME, ".corp.test", "registry.test", "10.0.0.0/8", "::1"]
+            [HOST_NAME, "*.corp.test", "registry.test:5000", "10.0.0.0/8", "::1"]
         );
     }
 
