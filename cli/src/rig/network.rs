@@ -52,7 +52,7 @@ impl Network {
             _ if self.offline => {}
             Ok(None) => {}
             Ok(Some(url)) => {
-                progress::note(format!("using the proxy {}", url.origin().ascii_serialization()))
+                progress::note(format!("using the proxy {}", url.origin().ascii_serialization()));
             }
             Err(error) => progress::note(format!("{error:#}; the machines connect directly")),
         }
