@@ -86,6 +86,7 @@ pub struct Vm {
     running: Option<Running>,
     boots: u32,
     time_offset_milliseconds: i64,
+    product_name: Option<&'static str>,
 }
 
 #[derive(Debug)]
@@ -118,6 +119,7 @@ impl Vm {
             running: None,
             boots: 0,
             time_offset_milliseconds: 0,
+            product_name: None,
         };
         if !vm.disk().exists() {
             vm.blank_disk().with_context(|| format!("make {}", vm.disk().display()))?;
@@ -384,6 +386,11 @@ impl Vm {
         self.options.clock = clock;
     }
 
+    /// Sets the product name in the firmware's DMI data, from the next power-on.
+    pub fn set_product_name(&mut self, name: &'static str) {
+        self.product_name = Some(name);
+    }
+
     /// How far the rig's time is from the host's.
     pub(crate) fn set_time(&mut self, offset_milliseconds: i64) {
         self.time_offset_milliseconds = offset_milliseconds;
@@ -512,6 +519,9 @@ impl Vm {
         }
         if board.offers_config {
             add("-fw_cfg", format!("name=opt/podium/config,file={}", options.config.display()));
+        }
+        if let Some(name) = self.product_name {
+            add("-smbios", format!("type=1,product={name}"));
         }
         if let Some(clock) = self.hardware_clock() {
             add("-rtc", format!("base={clock}"));

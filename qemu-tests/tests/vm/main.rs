@@ -10,6 +10,7 @@ mod kernel;
 mod kills;
 mod mounts;
 mod network;
+mod pause;
 mod power;
 mod recorder;
 mod recovery;
