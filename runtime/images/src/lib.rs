@@ -17,6 +17,7 @@
 //! Specifications: OCI image and distribution; Docker's schema 2, which says the same in other words.
 
 mod artifact;
+mod boundary;
 mod collector;
 mod config;
 #[doc(hidden)]
@@ -39,6 +40,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use artifact::{Place, RemoteFile};
+pub use boundary::set_panic_boundary;
 pub use collector::{Collector, Shortage};
 pub use config::{Config, Credential, Limits, Mirror, Platform, Registry, Retries};
 pub use load::{LoadError, Offer};

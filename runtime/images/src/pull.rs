@@ -405,8 +405,8 @@ impl Pull<'_> {
 
 /// Runs what blocks where it may.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
+    match tokio::task::spawn_blocking(|| crate::boundary::run(work)).await {
+        Ok(value) => value.expect("blocking work on an image panicked"),
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
             // The runtime is going down, and with it whoever waits here.

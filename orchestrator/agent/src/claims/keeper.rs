@@ -202,7 +202,8 @@ impl Claims {
         let runtime = self.runtime.clone();
         let started = std::thread::Builder::new().name("volume".to_owned()).spawn(move || {
             let _context = runtime.enter();
-            work();
+            // A panic drops the sender of the result, which the caller sees as a failed call.
+            let _logged = podium_types::containment::contain("volume-driver", work);
         });
         started.map(drop).map_err(|error| DriverError(format!("cannot start a thread: {error}")))
     }
