@@ -11,6 +11,7 @@ mod kernel;
 mod kills;
 mod mounts;
 mod network;
+mod pause;
 mod power;
 mod recorder;
 mod recovery;
