@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use podium_pod::{Answer, Instance, NodeCommand, NodePods, PodEvent, Refusal, Settings};
 use podium_types::Now;
-use podium_types::containment::contain;
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::{mpsc, watch};
 
@@ -46,8 +45,6 @@ impl Table {
 impl Pods {
     /// A node whose pods are not known yet.
     pub(crate) fn start(host: Arc<Host>) -> Arc<Self> {
-        // A panic while unpacking an image quarantines the pod that pulls it.
-        podium_images::set_panic_boundary(|work| drop(contain("images", work)));
         let settings = Settings {
             host_addresses: host.config.host_addresses.clone(),
             withdraw_limit: host.config.withdraw_limit,
