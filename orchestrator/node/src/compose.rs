@@ -265,6 +265,9 @@ async fn wait_for_address(machine: &mut InitEvents) {
 
 impl Parts {
     async fn start(mut self, registered: watch::Sender<bool>) -> anyhow::Result<()> {
+        podium_images::set_panic_boundary(|work| {
+            let _logged = podium_types::containment::contain("images", work);
+        });
         let images = self.open_images()?;
         let progress = Progress::new(&self.name, self.directory.clone());
         if self.voter.is_some() {
