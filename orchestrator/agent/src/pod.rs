@@ -71,7 +71,7 @@ impl PodEffects {
             PodCommand::ReportStatus(status) => {
                 // A panic here costs one sample of a metric.
                 let _logged = contain(COMPONENT, || self.start.see(&status, &self.runtime.host));
-                self.reporter.report(*status);
+                self.reporter.report(self.runtime.with_users(*status));
             }
             PodCommand::DeleteObject => self.reporter.delete(),
             PodCommand::Record(occurrence) => {

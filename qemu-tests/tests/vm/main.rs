@@ -1,6 +1,7 @@
 //! Scenarios that boot the shipped image in QEMU. They share one executable to save compile and link time.
 
 mod boot;
+mod builders;
 mod bundle;
 mod clients;
 mod disks;
@@ -11,6 +12,7 @@ mod kills;
 mod mounts;
 mod network;
 mod outbound;
+mod pause;
 mod power;
 mod recorder;
 mod recovery;
