@@ -6,8 +6,9 @@ use std::path::Path;
 
 use rustix::fs::CWD;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
-    fsconfig_set_string, fsmount, fsopen, move_mount,
+    FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MoveMountFlags, fsconfig_create,
+    fsconfig_reconfigure, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, fspick,
+    move_mount,
 };
 
 use crate::error::{DiskError, failed};
@@ -40,6 +41,13 @@ pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Resu
     }
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
+}
+
+/// Sets one flag of a mounted file system, and leaves its other options as they are.
+pub(crate) fn set_flag(folder: &Path, flag: &str) -> io::Result<()> {
+    let context = fspick(CWD, folder, FsPickFlags::FSPICK_CLOEXEC)?;
+    fsconfig_set_flag(&context, flag)?;
+    Ok(fsconfig_reconfigure(&context)?)
 }
 
 /// Makes the folder if need be.

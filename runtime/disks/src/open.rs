@@ -133,7 +133,13 @@ impl Disks {
         if !is_mounted(&folder) || present()?.blocks >= blocks {
             return Ok(());
         }
-        ext4::resize(&open(&folder)?, blocks).map_err(failed("grow", &folder))
+        let root = open(&folder)?;
+        // Under `noinit_itable` a resize writes zeroes over the new inode tables, a 64th of the volume, and a mirror sends them to
+        // every replica. The resize is correct with either flag, so a failure to switch is ignored.
+        let _ = mount::set_flag(&folder, "init_itable");
+        let resized = ext4::resize(&root, blocks);
+        let _ = mount::set_flag(&folder, "noinit_itable");
+        resized.map_err(failed("grow", &folder))
     }
 
     /// Does something while the file is whole and nobody writes to it. The caller has its turn.
