@@ -95,9 +95,12 @@ fn handle_of(volume: &Volume) -> Option<&str> {
 
 /// The volumes with this handle: one, unless an administrator has made more.
 fn volumes_of<'a>(world: &'a World, handle: &'a str) -> impl Iterator<Item = &'a Volume> {
-    DRIVERS.into_iter().flat_map(move |driver| {
-        world.linked::<Volume>(&Link::Called(format!("kubernetes.io/csi/{driver}^{handle}")))
-    })
+    unique_names(handle).flat_map(move |name| world.linked::<Volume>(&Link::Called(name)))
+}
+
+/// The names under which a Node's status may list the volume with this handle.
+fn unique_names(handle: &str) -> impl Iterator<Item = String> {
+    DRIVERS.into_iter().map(move |driver| format!("kubernetes.io/csi/{driver}^{handle}"))
 }
 
 /// The bytes whose standing may differ by a change: themselves, or those of a node that has come, gone, or begun or ceased to be Ready.

@@ -5,8 +5,9 @@
 //!           └──(that somebody is gone, or served otherwise)──► deleted ──────────┴──(nobody holds or copies it)──► erase ──► gone
 //! ```
 //!
-//! One that is in use and held by nobody stays: its volume had the policy `Retain`.
+//! One that is in use and held by nobody stays: its volume had the policy `Retain`. Nothing is erased while a node may have it mounted.
 
+use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::{Now, ObjectKey, Propagation, Step};
@@ -14,7 +15,7 @@ use serde_json::json;
 
 use super::{
     BYTES_PROTECTION, Holding, deleter, handle_for, handle_of, messenger, snapshotter, source,
-    touched, volumes_of,
+    touched, unique_names, volumes_of,
 };
 use crate::collector::remove_finalizer;
 use crate::controller::Controller;
@@ -22,7 +23,7 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::scheduler::filter;
 use crate::snapshot::Content;
-use crate::storage::{Claim, Link, Volume};
+use crate::storage::{Claim, Link, Volume, listed};
 use crate::world::{Change, World};
 
 /// See the module.
@@ -46,6 +47,7 @@ impl Controller for Steward {
         names.extend(
             change.sides().filter_map(Content::of).map(|it| snapshotter::allotment_of(&it)),
         );
+        names.extend(detached(change).map(str::to_owned));
         let found = names.iter().filter_map(|name| Holding::named(world, name));
         found.map(|(object, _)| (*object.key).clone()).collect()
     }
@@ -72,7 +74,10 @@ fn next(world: &World, object: &Object, holding: Holding<'_>) -> Option<Step> {
     } else if !made_for.is_empty() && is_held(world, name, holding) {
         return respec(json!({"madeFor": null}));
     } else if object.terminating() {
-        if !is_held(world, name, holding) && !is_in_a_copying(world, name, holding) {
+        if !is_held(world, name, holding)
+            && !is_in_a_copying(world, name, holding)
+            && !is_attached(world, name)
+        {
             return respec(json!({"erase": true}));
         }
     } else if !made_for.is_empty() && !is_awaited(world, name, made_for) {
@@ -92,6 +97,21 @@ fn is_held(world: &World, name: &str, holding: Holding<'_>) -> bool {
     let mut contents = Content::all(world).take_while(|_| is_snapshot);
     volumes_of(world, name).any(|volume| !deleter::is_due(world, volume))
         || contents.any(|content| snapshotter::holds(&content, name))
+}
+
+/// Whether a node may have the volume mounted. A pod and its claim can be gone before the node has unstaged the volume, but it stays
+/// in `volumesAttached` until it has left `volumesInUse`, or the node is fenced.
+fn is_attached(world: &World, handle: &str) -> bool {
+    unique_names(handle).any(|name| world.linked::<Node>(&Link::Lists(name)).next().is_some())
+}
+
+/// The handles of the volumes that a change removes from a Node's `volumesAttached`.
+fn detached(change: &Change) -> impl Iterator<Item = &str> {
+    let after = change.after::<Node>();
+    let before = change.before::<Node>().into_iter().flat_map(|node| listed(node));
+    let removed =
+        before.filter(move |name| after.is_none_or(|node| listed(node).all(|it| it != *name)));
+    removed.filter_map(|name| Some(name.split_once('^')?.1))
 }
 
 /// Whether something is still to be filled from it, or a replicated volume is ordered to fill it.

@@ -282,3 +282,24 @@ fn a_folder_of_a_server_is_made_and_removed_by_whoever_is_there() {
     obey(&mut cluster);
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
 }
+
+#[test]
+fn deleted_volume_is_erased_only_after_its_node_has_unmounted_it() {
+    let mut cluster = with_disks();
+    let key = claim(&mut cluster, "data", "local", &json!({}));
+    pod_with(&mut cluster, "data");
+    obey(&mut cluster);
+    let node = node_key(cluster.pod("user")["spec"]["nodeName"].as_str().expect("scheduled"));
+    let name = format!("kubernetes.io/csi/local.podium.dev^{}", only_allotment(&cluster).0.name);
+    cluster.patch(&node, Some("status"), json!({"status": {"volumesInUse": [name]}}));
+
+    cluster.delete_pod("user");
+    cluster.delete(&key, Propagation::Background);
+    cluster.settle();
+    assert!(cluster.names(&PERSISTENT_VOLUME_CLAIMS).is_empty());
+    assert_ne!(only_allotment(&cluster).1["spec"]["erase"], true);
+
+    cluster.patch(&node, Some("status"), json!({"status": {"volumesInUse": null}}));
+    cluster.settle();
+    assert_eq!(only_allotment(&cluster).1["spec"]["erase"], true);
+}
