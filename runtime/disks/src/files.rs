@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use podium_init::ext4::{self, VOLUMES};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::copy::{self, Piece};
+use crate::copy::{self, Buffer, Piece};
 use crate::disk::{Disk, Form, Found, Purpose, is_mounted};
 use crate::error::{DiskError, check_name, failed, unless_gone};
 use crate::loop_device::LoopDevice;
@@ -231,18 +231,30 @@ impl Disks {
         let bytes = head + whole_mib(order.bytes).max(source.bytes);
         // No writer is held for a copy that has no room.
         let needed = if order.snapshot { copy::sum(&written()?) } else { bytes };
-        let (disk, file) = self.begin(order, bytes, needed)?;
+        let (disk, file) = match self.begin(order, bytes, needed) {
+            // Much of what was written may be zeroes, which a snapshot does not store.
+            Err(DiskError::NoRoom { .. }) if order.snapshot => {
+                let needed = copy::count_nonzero(&source.path, skipped, &written()?);
+                self.begin(order, bytes, needed.map_err(failed("read", &source.path))?)?
+            }
+            begun => begun?,
+        };
         let path = disk.unfinished(order.name);
         if !order.snapshot {
             self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes }])?;
         }
         self.while_still(order.source, &source, || {
-            let pieces = written()?;
-            if order.snapshot {
-                self.reserve(&disk, (&file, &path), &pieces)?;
+            let (pieces, mut buffer) = (written()?, Buffer::new());
+            for piece in copy::split(&pieces) {
+                let data =
+                    buffer.read(&from, skipped, piece).map_err(failed("read", &source.path))?;
+                if order.snapshot {
+                    self.reserve(&disk, (&file, &path), &data.pieces())?;
+                }
+                data.write_to(&file, head).map_err(failed("copy into", &path))?;
             }
-            copy::pieces((&from, skipped), (&file, head), &pieces)
-                .map_err(failed("copy into", &path))
+            copy::forget(&from);
+            Ok(())
         })?;
         Ok((disk, file))
     }

@@ -269,3 +269,19 @@ fn a_file_system_is_not_cached_twice_and_discards_nothing() {
     assert_eq!(says("queue/discard_max_bytes"), "0\n");
     assert_eq!(says("queue/write_cache"), "write back\n", "or no flush would be passed on");
 }
+
+#[test]
+fn snapshot_needs_no_room_for_written_zeroes() {
+    let machine = Machine::new();
+    let block = |name, mib| Order { block: true, ..order(name, mib) };
+    let mut contents = vec![0; 32 << 20];
+    for at in [0, (1 << 20) - 1, 1 << 20, (5 << 20) + 70_000, (32 << 20) - 1] {
+        contents[at] = 1;
+    }
+    machine.disks.fill(&block("a", 32), [Ok((0, &contents))].into_iter()).expect("filled");
+    machine.disks.make(&block("b", machine.room_mib() - 4)).expect("the rest of the disk");
+    machine.disks.make(&Order { snapshot: true, source: "a", ..block("s", 0) }).expect("it fits");
+    let snapshot = machine.file("s.block-snapshot");
+    assert!(fs::metadata(&snapshot).expect("its file").blocks() * 512 < MIB);
+    assert!(fs::read(snapshot).expect("its file") == contents);
+}
