@@ -29,4 +29,6 @@ podium_types::switched_bugs! {
     RecordGoesBack,
     /// A snapshot is taken of a copy that is stale.
     SnapshotOfStale,
+    /// Pods keep a volume that has dropped below its minimum of in-sync replicas.
+    WriteBelowMinimum,
 }

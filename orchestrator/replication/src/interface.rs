@@ -37,6 +37,8 @@ pub struct Timings {
     pub patience: Duration,
     /// A file system is frozen no longer than this for the commit that detaches a copy.
     pub freeze: Duration,
+    /// The longest that a mount waits for stale replicas on live nodes. A replica that missed few writes rejoins within a second.
+    pub rejoin: Duration,
 }
 
 impl Default for Timings {
@@ -49,6 +51,7 @@ impl Default for Timings {
             healing: seconds(2),
             patience: seconds(8),
             freeze: seconds(2),
+            rejoin: seconds(10),
         }
     }
 }
@@ -64,6 +67,7 @@ impl Timings {
             healing: self.healing * factor,
             patience: self.patience * factor,
             freeze: self.freeze * factor,
+            rejoin: self.rejoin * factor,
         }
     }
 }
@@ -117,6 +121,11 @@ pub struct Leg {
 pub enum LegState {
     /// Its gate holds writes, or will hold the next.
     Held,
+    /// It needs more steps of [`Work::Seed`].
+    Seeding {
+        /// The part of the volume that has not been scanned yet.
+        left_bytes: u64,
+    },
     /// It is being brought up to date.
     Syncing {
         /// That are still to be looked at.
@@ -211,9 +220,11 @@ pub enum Work {
         leg: CopyId,
         /// Where; `None` is the writer's own.
         offer: Option<CopyOffer>,
-        /// All of it, not only what is marked as changed.
+        /// The dirty bitmap does not cover its differences, so it is seeded first.
         whole: bool,
     },
+    /// Copy the next used blocks to a replica that is [`LegState::Seeding`]. A step is short, so other work can run in between.
+    Seed(CopyId),
     /// Have so many slots.
     SetWidth(usize),
     /// Make the volume so large.
@@ -256,6 +267,7 @@ impl fmt::Display for Work {
             Self::Open { .. } => out.write_str("open"),
             Self::Join { leg, whole: true, .. } => write!(out, "join copy {leg}, all of it"),
             Self::Join { leg, whole: false, .. } => write!(out, "join copy {leg}"),
+            Self::Seed(leg) => write!(out, "seed copy {leg}"),
             Self::SetWidth(width) => write!(out, "have slots for {width} copies"),
             Self::Grow(bytes) => write!(out, "grow to {bytes} bytes"),
             Self::Freeze => out.write_str("freeze"),

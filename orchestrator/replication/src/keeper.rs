@@ -5,6 +5,7 @@
 
 mod copy;
 mod legs;
+mod redundancy;
 mod retreat;
 mod taking;
 mod writer;
@@ -99,6 +100,7 @@ struct Session {
     frost: writer::Frost,
     freeze_at: Duration,
     grown_to: u64,
+    mount: redundancy::MountState,
     retreat: Option<Retreat>,
 }
 
@@ -204,6 +206,9 @@ impl Keeper {
 
     /// Says what the pods ask for, until it is [answered](Self::answer) or replaced.
     pub fn wish(&mut self, wish: Option<Wish>) {
+        if wish == Some(Wish::Unmount) {
+            self.session.mount.cancel();
+        }
         (self.wish, self.answer) = (wish.map(|wish| (wish, None)), None);
     }
 
@@ -222,6 +227,11 @@ impl Keeper {
             _ if !self.file.trouble.is_empty() => &self.file.trouble,
             Some((volume, _)) if volume.in_sync().next().is_none() => "no copy is in sync",
             Some((volume, me)) if !volume.is_in_sync(me) => "this node's copy is not in sync yet",
+            Some((volume, _))
+                if self.store.pending.is_none() && self.session.mount.is_waiting() =>
+            {
+                return redundancy::describe_wait(volume);
+            }
             Some(_) if self.store.pending.is_none() => "its copies do not answer",
             Some(_) | None => "the store does not answer",
         }
@@ -344,7 +354,9 @@ impl Keeper {
         Some(call)
     }
 
-    fn begin_work(&mut self, works: Vec<Work>) -> Option<Work> {
+    fn begin_work(&mut self, mut works: Vec<Work>) -> Option<Work> {
+        // Seeding always has a next step, and would starve the work behind it.
+        works.sort_by_key(|work| matches!(work, Work::Seed(_)));
         // Whatever else is done to a frozen file system would keep it so, or wait for it.
         let is_frozen = matches!(self.session.frost, writer::Frost::Since(_));
         let may =

@@ -18,6 +18,8 @@
 //!    may take over.
 //! 5. **A writer that cannot go on**, because it has a successor, or a gate holds while it is cut off or for too long, kills its
 //!    pods, and only then lets its gates go.
+//! 6. **Pods start on a redundant volume.** The mount waits for the secondaries to rejoin. Below the volume's minimum of in-sync
+//!    replicas it is not mounted, and rule 5 applies if it already is.
 //!
 //! The record that a keeper acts on never goes back, and the first is read from the store itself: a node's own part of the state
 //! may be older than what its predecessor has done. Beyond that a keeper may be forgotten at any moment.

@@ -46,6 +46,8 @@ pub(crate) struct Leg {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Member {
     Not,
+    /// Not a member yet: the node copies blocks to it, this one next.
+    Seeding(usize),
     /// With the blocks that are still to be copied.
     Behind(u8),
     InSync,
@@ -61,6 +63,8 @@ pub(crate) enum Task {
     /// The next step that brings this leg up to date.
     Resync(CopyId),
     Copy(CopyId, usize, u64),
+    /// The second half of a [`Work::Seed`] of the process of this id: writes the block that was read.
+    Seed(u64, CopyId, usize, u64),
     /// Work of the process of this id, which needs the legs.
     Work(u64, Work),
 }
@@ -90,7 +94,14 @@ impl Array {
         self.flight.is_none() && self.queue.is_empty()
     }
 
-    pub(crate) fn all_blocks(&self) -> u8 {
+    /// Adds a leg to md, which copies these blocks to it.
+    pub(crate) fn recover(&mut self, id: CopyId, blocks: u8) {
+        let member = Member::Behind(self.all_blocks() & blocks);
+        self.legs.entry(id).and_modify(|leg| leg.member = member);
+        self.queue.push_front(Task::Mark);
+    }
+
+    fn all_blocks(&self) -> u8 {
         u8::MAX >> (BLOCKS as u64 - self.size)
     }
 
@@ -101,8 +112,11 @@ impl Array {
     /// What a task asks of which legs; nothing if it has become pointless, or waits for one that is put before it.
     fn requests(&mut self, task: &Task) -> Option<(Request, BTreeSet<CopyId>)> {
         let mut in_sync = self.legs_that(|it| it == Member::InSync);
-        let all =
-            if in_sync.is_empty() { [].into() } else { self.legs_that(|it| it != Member::Not) };
+        let all = if in_sync.is_empty() {
+            [].into()
+        } else {
+            self.legs_that(|it| matches!(it, Member::Behind(_) | Member::InSync))
+        };
         let only = |id: &CopyId| self.legs.contains_key(id).then_some(*id).into_iter().collect();
         Some(match task {
             Task::Write(block, _) if self.bits & (1 << block) == 0 => {
@@ -123,10 +137,23 @@ impl Array {
                 Member::Behind(left) => {
                     (Request::Read(left.trailing_zeros() as usize), [in_sync.pop_first()?].into())
                 }
-                Member::Not | Member::InSync => return None,
+                Member::Not | Member::Seeding(_) | Member::InSync => return None,
             },
             Task::Copy(id, block, stamp) => (Request::Write(*block, *stamp), only(id)),
             Task::Work(_, Work::Join { leg, .. }) => (Request::ReadBits, only(leg)),
+            Task::Work(_, Work::Seed(id)) => match self.legs.get(id).map(|leg| leg.member) {
+                Some(Member::Seeding(block)) => {
+                    (Request::Read(block), in_sync.into_iter().take(1).collect())
+                }
+                _ => (Request::Flush, [].into()),
+            },
+            Task::Seed(_, id, block, stamp) => {
+                let waiting = self.legs_that(|it| it == Member::Seeding(*block));
+                (
+                    Request::Write(*block, *stamp),
+                    waiting.into_iter().filter(|it| it == id).collect(),
+                )
+            }
             Task::Flush(_) | Task::Work(..) => (Request::Flush, all),
         })
     }
@@ -168,6 +195,13 @@ impl World {
         let flushes = self.flaw != Some(Flaw::InSyncUnflushed);
         let Some(array) = self.array(node) else { return };
         match (task, request, value) {
+            // Unlike md's recovery, seeding lets the pod write between its read and its write.
+            (Task::Work(process, Work::Seed(id)), Request::Read(block), Some(stamp)) => {
+                array.queue.push_back(Task::Seed(process, id, block, stamp));
+            }
+            (Task::Seed(process, id, ..), ..) => {
+                self.finish_work(node, process, Work::Seed(id), value);
+            }
             (Task::Work(process, work), ..) => self.finish_work(node, process, work, value),
             (_, _, None) | (Task::Mark | Task::Clear, ..) => {}
             (Task::Write(block, stamp), ..) => array.written[block] = stamp,

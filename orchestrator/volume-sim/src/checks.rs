@@ -40,6 +40,11 @@ impl World {
             return self
                 .violate(format!("two writers: {} flushes behind a successor", NAMES[node]));
         }
+        let replicas = array.legs.values().filter(|leg| leg.member == Member::InSync).count();
+        if replicas.max(1) < self.store.volume().min_in_sync() {
+            return self
+                .violate(format!("too few replicas: {} flushes to {replicas}", NAMES[node]));
+        }
         if array.generation > self.promises.forgiven {
             let promised = self.promises.acknowledged.iter_mut();
             promised.zip(array.written).for_each(|(it, written)| *it = written.max(*it));

@@ -6,7 +6,7 @@ use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOffer};
 
 use crate::array::{Array, Leg, Member, Task};
 use crate::checks::SOURCE;
-use crate::disk::{File, Request};
+use crate::disk::{BLOCKS, File, Request};
 use crate::faults::Flaw;
 use crate::world::{Message, NAMES, Node, World};
 
@@ -24,6 +24,7 @@ impl World {
                 _ if leg.is_held => LegState::Held,
                 Member::Not if is_working => LegState::Syncing { left_bytes: 0 },
                 Member::Not => LegState::Failed,
+                Member::Seeding(block) => LegState::Seeding { left_bytes: (BLOCKS - block) as u64 },
                 Member::Behind(left) => LegState::Syncing { left_bytes: left.count_ones().into() },
                 Member::InSync => LegState::InSync,
             },
@@ -76,6 +77,7 @@ impl World {
     /// The rest of some work, when the legs have answered `value` or are given up.
     pub(crate) fn finish_work(&mut self, node: Node, process: u64, work: Work, value: Option<u64>) {
         let forgets = self.flaw == Some(Flaw::OwnBitsForgotten);
+        let trusts_seed = self.flaw == Some(Flaw::SeedWithoutRecovery);
         let sizes = self.machines.each_ref().map(|it| it.file.as_ref().map_or(0, |it| it.size));
         let machine = &mut self.machines[node];
         let runs = machine.process.as_ref().is_some_and(|it| it.id == process);
@@ -97,13 +99,19 @@ impl World {
             (Work::Mount, _) => array.is_mounted = true,
             (Work::Freeze, _) => array.is_frozen = true,
             (Work::CopyOut { name, .. }, _) => outcome = self.copy_out(node, &name),
-            (Work::Join { leg, whole, .. }, Some(bits)) => {
-                array.bits |= if forgets { 0 } else { bits as u8 };
-                let left = array.all_blocks() & if whole { u8::MAX } else { array.bits };
-                array.legs.entry(leg).and_modify(|leg| leg.member = Member::Behind(left));
-                array.queue.push_front(Task::Mark);
-                self.count(if whole { "whole resyncs" } else { "partial resyncs" });
+            (Work::Join { leg, whole: true, .. }, _) => {
+                array.legs.entry(leg).and_modify(|leg| leg.member = Member::Seeding(0));
+                self.count("whole resyncs");
             }
+            (Work::Join { leg, .. }, Some(bits)) => {
+                array.bits |= if forgets { 0 } else { bits as u8 };
+                array.recover(leg, array.bits);
+                self.count("partial resyncs");
+            }
+            (Work::Seed(id), _) => match array.legs.get_mut(&id).map(|leg| &mut leg.member) {
+                Some(Member::Seeding(block)) if *block as u64 + 1 < array.size => *block += 1,
+                _ => array.recover(id, if trusts_seed { 0 } else { array.bits }),
+            },
             (Work::SetWidth(width), _) if is_well && array.legs.len() <= width => {
                 array.width = width;
             }

@@ -41,6 +41,8 @@ pub(crate) enum Flaw {
     OwnBitsForgotten,
     /// A leg is shown as in sync before its disk was flushed.
     InSyncUnflushed,
+    /// A seeded replica does not get the blocks that were written while it was seeded.
+    SeedWithoutRecovery,
 }
 
 /// Until when what is wrong with a machine.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{
-    AcceptedLoss, CopyId, CopyOrder, ReplicatedVolume, ReplicatedVolumeSpec, SnapshotOrder,
-    SnapshotPhase, transition,
+    AcceptedLoss, CopyId, CopyOrder, MIN_IN_SYNC, ReplicatedVolume, ReplicatedVolumeSpec,
+    SnapshotOrder, SnapshotPhase, transition,
 };
 
 use crate::checks::SOURCE;
@@ -36,6 +36,16 @@ impl World {
         }
         self.placed = Some(0);
         self.write(ReplicatedVolume { spec, ..ReplicatedVolume::default() });
+        if copies.is_none() && self.dice.one_in(4) {
+            let minimum = self.dice.within(2..u64::from(replicas) + 1);
+            self.set_min_in_sync(minimum);
+        }
+    }
+
+    pub(crate) fn set_min_in_sync(&mut self, minimum: u64) {
+        let mut volume = ReplicatedVolume::clone(self.store.volume());
+        volume.metadata.annotations = Some([(MIN_IN_SYNC.to_owned(), minimum.to_string())].into());
+        self.write(volume);
     }
 
     /// Changes the order, if the API lets it.

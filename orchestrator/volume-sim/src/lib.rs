@@ -9,6 +9,7 @@
 //!
 //! - No flush is acknowledged that was begun after another node had opened the volume.
 //! - Whenever the record calls a copy in sync, its disk has all that was acknowledged; and one always is.
+//! - No flush is acknowledged by fewer replicas than the volume's minimum.
 //! - Copies that the writer takes for in sync are equal.
 //! - A snapshot has all that was acknowledged before it was ordered.
 //! - No commit is illegal.

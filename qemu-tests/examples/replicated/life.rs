@@ -129,7 +129,7 @@ fn lacks(volume: &Replicated, machine: u16) -> u64 {
     copy.and_then(|it| it["behindBytes"].as_u64()).unwrap_or(u64::MAX).max(1)
 }
 
-/// All of a volume is copied, whatever it holds. `PODIUM_REBUILD_MIB` says how large it is.
+/// Only the used blocks are copied. `PODIUM_REBUILD_MIB` is the size of the volume.
 fn is_rebuilt(rig: &mut Rig) -> anyhow::Result<()> {
     let mebibytes = std::env::var("PODIUM_REBUILD_MIB").unwrap_or_else(|_| "1024".to_owned());
     let large = claim("large", "hasty", &format!("{mebibytes}Mi"), "");
@@ -140,7 +140,9 @@ fn is_rebuilt(rig: &mut Rig) -> anyhow::Result<()> {
     let (writer, other) = places(rig, "keeper", "large")?;
     let third = 3 - writer - other;
     rig.cluster.machine(other).cut_power()?;
-    rig.wait_for_volume("large", "a new copy", |it| it.syncing == [third])?;
+    rig.wait_for_volume("large", "a new copy", |it| {
+        it.syncing == [third] || it.in_sync.contains(&third)
+    })?;
     let began = Instant::now();
     // It may take longer than one wait has, so each waits only for the next step.
     let mut left = u64::MAX;
@@ -149,7 +151,10 @@ fn is_rebuilt(rig: &mut Rig) -> anyhow::Result<()> {
             rig.wait_for_volume("large", "the new copy to get on", |it| lacks(it, third) < left)?;
         left = lacks(&now, third);
     }
-    println!("{mebibytes} MiB are rebuilt in {:.1}s", began.elapsed().as_secs_f64());
+    println!(
+        "{mebibytes} MiB with 8 MiB of data are rebuilt in {:.1}s",
+        began.elapsed().as_secs_f64()
+    );
     rig.kubectl.run(&["delete", "pod", "keeper"])?;
     rig.apply(&pod("reader", &["large"], &on(third)))?;
     rig.wait_for_pods("default", &["reader"])?;

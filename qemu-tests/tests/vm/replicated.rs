@@ -2,6 +2,8 @@
 //!
 //! More losses, and disks that lose what was not flushed: `examples/replicated`.
 
+mod extended;
+
 use anyhow::Context as _;
 use podium_qemu_tests::postgres::{Database, Loss};
 use podium_qemu_tests::scenario::Rig;

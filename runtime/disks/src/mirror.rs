@@ -1,4 +1,4 @@
-//! Volumes that are mirrored on several machines. The kernel moves every byte; this module only tells it how.
+//! Volumes that are mirrored on several machines. The kernel mirrors every write; this module sets that up, and seeds new replicas.
 //!
 //! ```text
 //!                            the writer                                      a machine with a copy
@@ -29,6 +29,7 @@ mod ioctl;
 mod notes;
 mod nvme;
 mod offer;
+mod seed;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -86,7 +87,7 @@ pub enum Place {
 pub enum Resync {
     /// What is dirty here or there. Only for one that has been in sync, and has had a slot kept for it ever since.
     Partial,
-    /// All.
+    /// All used blocks, by calls of [`Mirror::seed`]. The rest of the replica is zeroed.
     Whole,
 }
 
@@ -131,7 +132,12 @@ pub struct Leg {
 pub enum LegState {
     /// Its gate holds writes, or will hold the next.
     Held,
-    /// It is being written anew.
+    /// It needs more calls of [`Mirror::seed`].
+    Seeding {
+        /// The part of the volume that has not been scanned yet.
+        left_bytes: u64,
+    },
+    /// md copies the dirty chunks to it.
     Syncing {
         /// Of the volume that are still to be looked at.
         left_bytes: u64,
@@ -254,6 +260,7 @@ impl Mirror<'_> {
         if let Some(gate) = self.gate(leg).look()? {
             return match array.member(&gate) {
                 Some(_) => Ok(()),
+                None if self.notes.seeded(leg).is_some() => Ok(()),
                 None => Err(DiskError::InUse(self.name.to_owned())),
             };
         }
@@ -262,7 +269,10 @@ impl Mirror<'_> {
         }
         let shape = head::Shape { id: self.id, bytes: array.bytes(), width: array.width() };
         let laid = self.lay(leg, place, shape.bytes);
-        let joined = laid.and_then(|gate| array.add(&gate, shape, resync, *place != Place::Own));
+        let joined = laid.and_then(|gate| match resync {
+            Resync::Partial => array.add(&gate, shape, *place != Place::Own),
+            Resync::Whole => self.begin_seeding(leg, &gate),
+        });
         joined.inspect_err(|_| drop(self.give_up(leg)))
     }
 
@@ -320,6 +330,10 @@ impl Mirror<'_> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
         self.tidy()?;
+        // md does not know that a leg which is being seeded needs its slot to stay empty.
+        if self.notes.legs().len() > width as usize {
+            return Err(DiskError::InUse(self.name.to_owned()));
+        }
         array.set_width(width)
     }
 
@@ -420,11 +434,15 @@ impl Mirror<'_> {
         let connection = offer.as_deref().map(|it| self.connection(it)).transpose()?;
         let connected = connection.is_none_or(|it| it.lives());
         let syncing = || LegState::Syncing { left_bytes: array.left_bytes() };
+        let seeded = self.notes.seeded(leg);
         let state = match (&gate.passage, array.member(&gate).filter(|_| array.runs())) {
             (Passage::GivenUp, _) => return Ok(None),
             (_, Some(Member::Faulty)) => LegState::Failed,
             (Passage::Held, _) => LegState::Held,
             (Passage::Open(_), _) if !connected => LegState::Held,
+            (Passage::Open(_), None) if seeded.is_some() => {
+                LegState::Seeding { left_bytes: array.bytes().saturating_sub(seeded.unwrap_or(0)) }
+            }
             (Passage::Open(_), None) if !was_at_work && !is_at_work() => LegState::Failed,
             (Passage::Open(_), None | Some(Member::Behind)) => syncing(),
             (Passage::Open(_), Some(Member::InSync)) => {

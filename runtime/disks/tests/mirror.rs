@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,6 +15,7 @@ use podium_disks::mirror::{LegState, Mirror, Place, Resync};
 use podium_disks::{DiskError, Disks, Layout, Order};
 use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::ext4::{self, TEMPLATES, VOLUMES};
+use rustix::fs::{SeekFrom, seek};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 const MIB: u64 = 1 << 20;
@@ -100,6 +101,7 @@ impl Machine {
     fn take_in(&self, other: &Machine, resync: Resync) {
         let place = if other.number == self.number { Place::Own } else { other.offer() };
         self.mirror().join(other.number, &place, resync).expect("joined");
+        self.mirror().seed(other.number, LIMIT).expect("seeded");
         self.sees(other, LegState::InSync);
     }
 
@@ -161,6 +163,18 @@ impl Machine {
             assert!(Instant::now() < end, "chunks stay dirty");
             thread::sleep(Duration::from_millis(200));
         }
+    }
+
+    /// The size of the written extents of its replica, without the header.
+    fn written_bytes(&self) -> u64 {
+        let file = File::open(self.file()).expect("the replica");
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("advised");
+        let (mut sum, mut end) = (0, MIB);
+        while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
+            end = seek(&file, SeekFrom::Hole(start)).expect("the end of an extent");
+            sum += end - start;
+        }
+        sum
     }
 
     fn break_disk(&self) {
@@ -353,4 +367,68 @@ fn a_file_system_grows_is_copied_and_moves_while_it_is_mounted() {
     restored.open(0, 2).expect("open");
     assert_eq!(word(restored.mount(&[]).expect("mounted")), "before");
     restored.close().expect("closed");
+}
+
+#[test]
+fn rebuild_copies_only_used_blocks_and_clears_the_rest() {
+    let [a, b] = machines(true);
+    a.spoil(CHUNKS[1], 1);
+    a.spoil(BYTES - 4096, 2);
+    a.spoil(CHUNKS[2], 0);
+    CHUNKS.into_iter().for_each(|at| b.spoil(at, 9));
+    a.mirror().open(a.number, 2).expect("open");
+    a.take_in(&b, Resync::Whole);
+    assert!(b.written_bytes() < MIB, "{} bytes", b.written_bytes());
+    assert_eq!((b.has(), first_byte(&b.file(), MIB + BYTES - 1)), ([0, 1, 0], 2));
+    assert!(fs::metadata(b.file()).expect("the replica").blocks() * 512 >= MIB + BYTES, "reserved");
+}
+
+#[test]
+fn rebuild_includes_writes_to_ranges_that_are_already_seeded() {
+    let [a, b] = machines(true);
+    a.spoil(CHUNKS[2], 3);
+    a.mirror().open(a.number, 2).expect("open");
+    a.mirror().join(b.number, &b.offer(), Resync::Whole).expect("joined");
+    a.mirror().seed(b.number, Duration::ZERO).expect("one step");
+    a.sees(&b, LegState::Seeding { left_bytes: BYTES - CHUNKS[2] });
+    assert!(matches!(a.mirror().set_width(1), Err(DiskError::InUse(_))));
+    a.write(CHUNKS[1], 2);
+    a.mirror().seed(b.number, LIMIT).expect("seeded");
+    a.sees(&b, LegState::InSync);
+    assert_eq!(b.has(), [0, 2, 3]);
+}
+
+#[test]
+fn rebuild_ignores_the_extent_map_of_a_stale_local_replica() {
+    let [a, b, c] = machines(true);
+    a.mirror().open(a.number, 3).expect("open");
+    a.take_in(&b, Resync::Partial);
+    a.mirror().give_up(a.number).expect("given up");
+    b.spoil(CHUNKS[1], 5);
+    for rebuilt in [&c, &a] {
+        a.take_in(rebuilt, Resync::Whole);
+        assert!(rebuilt.written_bytes() < MIB, "{} bytes", rebuilt.written_bytes());
+        assert_eq!(rebuilt.has(), [0, 5, 0]);
+    }
+}
+
+#[test]
+fn first_mount_does_not_write_inode_tables() {
+    let [a] = machines(false);
+    a.disks.grow(&a.volume, 192 * MIB).expect("grown");
+    a.open(&[]);
+    let folder = a.mirror().mount(&[]).expect("mounted");
+    assert!(rustix::fs::statvfs(&folder).expect("a size").f_blocks * 4096 > 128 * MIB);
+    let options = fs::read_dir("/proc/fs/ext4")
+        .expect("ext4")
+        .flatten()
+        .find(|it| it.file_name().to_string_lossy().starts_with("md"));
+    let options =
+        fs::read_to_string(options.expect("mounted").path().join("options")).expect("options");
+    assert!(
+        options.contains("noinit_itable") && options.contains("errors=remount-ro"),
+        "{options}"
+    );
+    a.mirror().close().expect("closed");
+    assert!(a.written_bytes() < MIB / 4, "{} bytes", a.written_bytes());
 }

@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 use futures::future::BoxFuture;
 use podium_store::View;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, transition};
+use podium_types::kinds::podium::replicated_volume::{MIN_IN_SYNC, ReplicatedVolume, transition};
 use podium_types::kinds::podium::{join_token, machine};
 use podium_types::node_scope::is_bound_to;
 use podium_types::{ObjectKey, object};
@@ -194,6 +194,7 @@ fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), Stri
     for field in ["finalizers", "ownerReferences"] {
         unchanged(old, new, &["metadata", field], field)?;
     }
+    unchanged(old, new, &["metadata", "annotations", MIN_IN_SYNC], MIN_IN_SYNC)?;
     let read = |volume: &Value| {
         ReplicatedVolume::deserialize(volume)
             .map_err(|error| format!("can not write a record that cannot be read: {error}"))

@@ -11,7 +11,7 @@ use podium_types::kinds::podium::allotment::{
     Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER,
 };
 use podium_types::kinds::podium::replicated_volume::{
-    CopyOrder, FIRST_COPY, REPLICATED_DRIVER, ReplicatedVolume, ReplicatedVolumeSpec,
+    CopyOrder, FIRST_COPY, MIN_IN_SYNC, REPLICATED_DRIVER, ReplicatedVolume, ReplicatedVolumeSpec,
 };
 use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
 use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
@@ -192,7 +192,7 @@ impl<'a> Wish<'a> {
     /// The step that orders the same as a replicated volume, with its first copy on this node.
     fn order_copies(&self, like: AllotmentSpec, first: Option<&str>) -> Result<Step, String> {
         let AllotmentSpec { bytes, block, source, claim, made_for, .. } = like;
-        let replicas = Policy::of(self.class)?.copies;
+        let Policy { copies: replicas, min_in_sync, .. } = Policy::of(self.class)?;
         let spec = ReplicatedVolumeSpec {
             bytes,
             block,
@@ -209,7 +209,13 @@ impl<'a> Wish<'a> {
             made_for,
             ..ReplicatedVolumeSpec::default()
         };
-        Ok(order::<ReplicatedVolume>(&self.name, &spec))
+        let mut step = order::<ReplicatedVolume>(&self.name, &spec);
+        if let Step::Create { object, .. } = &mut step
+            && min_in_sync > 1
+        {
+            object["metadata"]["annotations"] = json!({MIN_IN_SYNC: min_in_sync.to_string()});
+        }
+        Ok(step)
     }
 
     /// The step that takes the selected node from the claim.

@@ -51,12 +51,15 @@ pub use tender::Tender;
 pub(super) use tender::family;
 
 /// The parameters that a class may have.
-pub(super) const PARAMETERS: [&str; 3] = ["copies", "disk", "rebuildAfterSeconds"];
+pub(super) const PARAMETERS: [&str; 4] =
+    ["copies", "disk", "minInSyncCopies", "rebuildAfterSeconds"];
 
 /// What a class says of its volumes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Policy {
     pub(super) copies: u32,
+    /// The number of replicas that a write must reach.
+    pub(super) min_in_sync: u32,
     /// For so long a machine may be away or drained before its copies are made elsewhere.
     rebuild_after: Duration,
 }
@@ -64,7 +67,7 @@ pub(super) struct Policy {
 impl Default for Policy {
     /// A server reboots within five minutes, and then only what has changed is copied.
     fn default() -> Self {
-        Self { copies: 2, rebuild_after: Duration::from_secs(300) }
+        Self { copies: 2, min_in_sync: 1, rebuild_after: Duration::from_secs(300) }
     }
 }
 
@@ -78,6 +81,15 @@ impl Policy {
             Some("3") => 3,
             Some(other) => return Err(format!("parameters.copies is 2 or 3, not {other:?}")),
         };
+        let min_in_sync = match said("minInSyncCopies").map(|it| (it, it.parse::<u32>())) {
+            None => usual.min_in_sync,
+            Some((_, Ok(minimum))) if (1..=copies).contains(&minimum) => minimum,
+            Some((other, _)) => {
+                return Err(format!(
+                    "parameters.minInSyncCopies must be between 1 and parameters.copies ({copies}), not {other:?}"
+                ));
+            }
+        };
         let rebuild_after = match said("rebuildAfterSeconds").map(|it| (it, it.parse::<u32>())) {
             None => usual.rebuild_after,
             Some((_, Ok(seconds))) => Duration::from_secs(seconds.into()),
@@ -85,7 +97,7 @@ impl Policy {
                 return Err(format!("parameters.rebuildAfterSeconds is a number, not {other:?}"));
             }
         };
-        Ok(Self { copies, rebuild_after })
+        Ok(Self { copies, min_in_sync, rebuild_after })
     }
 }
 
@@ -106,7 +118,7 @@ pub(crate) fn sync_changed(change: &Change) -> bool {
         != change.after::<ReplicatedVolume>().map(|it| ids(it))
 }
 
-/// The volumes that would be closed without a node, and will not be once another copy has caught up.
+/// The volumes that would take no writes without a node, and will once another copy has caught up.
 pub(crate) fn waiting_for<'a>(world: &'a World, node: &'a str) -> impl Iterator<Item = &'a str> {
     let is_alone = move |volume: &&ReplicatedVolume| {
         let others = || volume.spec.members().filter(|it| it.node_name != node);
@@ -117,7 +129,8 @@ pub(crate) fn waiting_for<'a>(world: &'a World, node: &'a str) -> impl Iterator<
                 && world.node(&copy.node_name).is_some_and(|it| filter::ready(it))
         };
         volume.in_sync().any(|it| it.node_name == node)
-            && living(world, volume).all(|it| it.node_name == node)
+            && living(world, volume).filter(|it| it.node_name != node).count()
+                < volume.min_in_sync()
             && others().any(catches_up)
     };
     kept_by(world, node).filter(is_alone).map(|volume| volume.spec.claim.as_str())

@@ -2,8 +2,10 @@
 
 use podium_control::snapshot::{CLASSES, SNAPSHOTS};
 use podium_types::kind::resources::{ALLOTMENTS, MACHINES, PODS, REPLICATED_VOLUMES};
-use podium_types::kinds::podium::replicated_volume::{REPLICATED_DRIVER, ReplicatedVolume};
-use podium_types::{ObjectKey, Propagation, object};
+use podium_types::kinds::podium::replicated_volume::{
+    MIN_IN_SYNC, REPLICATED_DRIVER, ReplicatedVolume,
+};
+use podium_types::{ObjectKey, Propagation, kinds, object, validation};
 use serde_json::{Value, json};
 
 use super::snapshots::{from_monday, make, of_data, with_kinds_of_snapshots};
@@ -126,6 +128,8 @@ fn a_class_that_cannot_be_served_says_why() {
     for (class, parameters, why) in [
         ("three", json!({"copies": "3"}), "3 copies need as many machines"),
         ("four", json!({"copies": "4"}), "parameters.copies is 2 or 3"),
+        ("none", json!({"minInSyncCopies": "0"}), "minInSyncCopies must be between 1 and"),
+        ("more", json!({"copies": "3", "minInSyncCopies": "4"}), "and parameters.copies (3)"),
         ("odd", json!({"colour": "red"}), "has no parameter"),
     ] {
         world.class(class, &parameters);
@@ -334,4 +338,27 @@ fn a_snapshot_is_of_the_idle_copy_and_restores_and_clones_are_replicated() {
         it.cluster.names(&ALLOTMENTS).is_empty() && it.cluster.names(&SNAPSHOTS).is_empty()
     });
     assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn class_minimum_blocks_a_degraded_volume_until_the_annotation_lowers_it() {
+    let mut world = machines(&["", ""]);
+    world.class("strict", &json!({"minInSyncCopies": "2"}));
+    world.cluster.put(claim("data", "strict", "1Gi"));
+    world.until(20, |it| it.is_whole("data"));
+    world.switch("n3", false);
+    world.until(20, |it| it.conditions("data").contains("writes need 2"));
+    world.cluster.put(user("app", "data"));
+    world.run(30);
+    assert!(world.volume("data").status.open && world.mounted().is_empty());
+
+    let (key, old) = world.cluster.api.list(&REPLICATED_VOLUMES).remove(0);
+    let definition = &kinds::stored(&REPLICATED_VOLUMES).expect("served").definition;
+    for invalid in ["0", "3", "two"] {
+        let mut new = old.clone();
+        object::set_annotation(&mut new, MIN_IN_SYNC, Some(invalid));
+        assert_eq!(validation::update(definition, &new, &old).len(), 1, "{invalid}");
+    }
+    world.cluster.patch(&key, None, json!({"metadata": {"annotations": {MIN_IN_SYNC: "1"}}}));
+    world.until(5, |it| it.mounted() == ["n2"]);
 }

@@ -226,7 +226,7 @@ impl Mirrors {
             (Work::Grow(bytes), Some(open)) => open.bytes = bytes,
             (Work::Mount, Some(open)) => open.mounted = true,
             (Work::Unmount, Some(open)) => open.mounted = false,
-            (Work::Freeze | Work::Thaw, _) | (_, None) => {}
+            (Work::Freeze | Work::Thaw | Work::Seed(_), _) | (_, None) => {}
         }
         Ok(())
     }

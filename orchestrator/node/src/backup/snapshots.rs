@@ -146,12 +146,15 @@ impl Backups {
         }
     }
 
-    /// A machine that answers and has a copy in sync. The writer's is the last choice: its pods wait while that is copied.
+    /// A machine that answers and has a copy in sync. A secondary is preferred if the volume can spare one: pods wait while the
+    /// primary's replica is read.
     async fn copy_to_read(&self, handle: &str) -> anyhow::Result<String> {
         let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle);
         let volume: ReplicatedVolume = object(&self.store.local(), &key).context("it is gone")?;
         let mut copies: Vec<_> = volume.in_sync().collect();
-        copies.sort_by_key(|copy| Some(copy.id) == volume.status.writer);
+        copies.sort_by_key(|copy| {
+            (!volume.can_snapshot(copy.id), Some(copy.id) == volume.status.writer)
+        });
         for copy in copies {
             if self.reach(&copy.node_name).await.is_ok() {
                 return Ok(copy.node_name.clone());

@@ -1,7 +1,9 @@
 //! What a node does for its own copy, whoever writes: it makes, enlarges, offers, copies out and erases the file, and says how it stands.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
-use podium_types::kinds::podium::replicated_volume::{CopyOffer, FIRST_COPY};
+use podium_types::kinds::podium::replicated_volume::{
+    CopyOffer, CopySnapshot, FIRST_COPY, SnapshotPhase,
+};
 
 use super::Round;
 use crate::bugs::{self, Bug};
@@ -20,6 +22,7 @@ impl Round<'_> {
         } else {
             self.look_after();
         }
+        self.reject_unsafe_snapshot();
         self.tell_of_snapshot();
         let wanted = self.keeper.wishes(Wish::Mount) && !self.volume.is_in_sync(id);
         if (said.wanted, &said.message) != (wanted, &self.keeper.file.trouble) {
@@ -141,6 +144,22 @@ impl Round<'_> {
         let is_whole = self.volume.is_in_sync(id) || bugs::active(Bug::SnapshotOfStale);
         (self.is_detached(id) || (is_whole && is_unattended))
             .then_some(Work::CopyOut { name, block: self.volume.spec.block })
+    }
+
+    /// Fails a snapshot for which the primary will not detach this replica. The next attempt is ordered of the primary's.
+    fn reject_unsafe_snapshot(&mut self) {
+        let id = self.me.id;
+        let Some(name) = self.snapshot_due(id).map(str::to_owned) else { return };
+        if self.volume.is_in_sync(id)
+            && !self.volume.can_snapshot(id)
+            && self.copies_out().is_none()
+            && self.keeper.work().is_none()
+        {
+            let message =
+                "detaching this replica would leave fewer in sync than minInSyncCopies".to_owned();
+            self.keeper.file.snapshot =
+                Some(CopySnapshot { name, phase: SnapshotPhase::Failed, message });
+        }
     }
 
     fn tell_of_snapshot(&mut self) {

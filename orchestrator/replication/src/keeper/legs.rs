@@ -107,13 +107,17 @@ impl Round<'_> {
     }
 
     fn is_being_joined(&self, id: CopyId) -> bool {
-        matches!(self.keeper.work(), Some(Work::Join { leg, .. }) if *leg == id)
+        matches!(self.keeper.work(), Some(Work::Join { leg, .. } | Work::Seed(leg)) if *leg == id)
     }
 
-    /// Whether another copy that stays in sync has a leg in one of these states.
-    pub(super) fn has_other(&self, id: CopyId, open: &Open, states: &[LegState]) -> bool {
+    /// The number of other replicas that stay in sync and whose leg is in one of these states.
+    pub(super) fn count_others(&self, id: CopyId, open: &Open, states: &[LegState]) -> usize {
         let others = self.others_in_sync(id);
-        others.iter().filter_map(|it| open.legs.get(it)).any(|leg| states.contains(&leg.state))
+        others
+            .iter()
+            .filter_map(|it| open.legs.get(it))
+            .filter(|leg| states.contains(&leg.state))
+            .count()
     }
 
     /// The leg of a copy in sync.
@@ -123,7 +127,10 @@ impl Round<'_> {
         // One that is only cut off is better than one that is broken, and no better than another that is cut off.
         let enough: &[_] =
             if is_broken { &[LegState::InSync, LegState::Held] } else { &[LegState::InSync] };
-        let is_spare = self.has_other(id, open, enough) || bugs::active(Bug::LastCopyStale);
+        // Dropping below the minimum kills the pods, so a lost connection gets the time to heal first.
+        let required = if is_broken { 1 } else { self.required_replicas() };
+        let is_spare =
+            self.count_others(id, open, enough) >= required || bugs::active(Bug::LastCopyStale);
         match hold {
             _ if is_broken && is_spare => self.call_stale(id),
             _ if leg.state == LegState::Failed => self.keeper.retreat("its last copy has failed"),
@@ -161,6 +168,12 @@ impl Round<'_> {
             _ if self.is_being_joined(id) => {}
             LegState::Failed => self.call_stale(id),
             _ if id == self.me.id && self.seen.bytes.is_none() => self.call_stale(id),
+            LegState::Seeding { left_bytes } => {
+                self.todo.works.push(Work::Seed(id));
+                if is_due {
+                    self.next.copy_mut(id).lag.bytes = Some(left_bytes);
+                }
+            }
             LegState::Syncing { left_bytes } if !bugs::active(Bug::InSyncTooSoon) => {
                 if is_due {
                     self.next.copy_mut(id).lag.bytes = Some(left_bytes);

@@ -113,7 +113,7 @@ impl Round<'_> {
 
     /// A commit that is pending could take the volume away again.
     fn open(&mut self) {
-        if self.keeper.store.pending.is_none() {
+        if self.keeper.store.pending.is_none() && !self.yields_to_snapshot() {
             let width = if bugs::active(Bug::NoSlotsKept) { 1 } else { self.members() };
             self.do_or_yield(Work::Open { own: self.me.id, width });
         }

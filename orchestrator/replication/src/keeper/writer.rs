@@ -6,7 +6,7 @@ use podium_types::kinds::podium::replicated_volume::{CopyId, CopySnapshot, Snaps
 
 use super::Round;
 use crate::bugs::{self, Bug};
-use crate::interface::{LegState, Open, Wish, Work};
+use crate::interface::{LegState, Open, Work};
 
 /// After a freeze that has led to nothing, pods write for this many times as long.
 const THAWED: u32 = 10;
@@ -31,6 +31,8 @@ impl Round<'_> {
             self.keeper.retreat("its loss was accepted");
         } else if self.volume.spec.erase {
             self.keeper.retreat("it is being erased");
+        } else if self.must_stop_writes(open) {
+            self.keeper.retreat("fewer replicas are in sync than minInSyncCopies requires");
         }
         // What the kernel shows meanwhile says nothing.
         let is_changing = matches!(self.keeper.work(), Some(Work::Open { .. } | Work::Close));
@@ -38,11 +40,7 @@ impl Round<'_> {
             return;
         }
         self.next.serving = self.is_wanted();
-        // A commit that is pending could let others take the volume for their chores.
-        if self.keeper.wishes(Wish::Mount) && status.serving && self.keeper.store.pending.is_none()
-        {
-            self.todo.works.push(Work::Mount);
-        }
+        self.mount_when_redundant(open);
         self.tend_legs(open);
         self.take_snapshot(open);
         if open.legs.values().all(|leg| leg.state == LegState::InSync) {
@@ -63,7 +61,9 @@ impl Round<'_> {
         } else if status.bytes < spec.bytes && have_room {
             self.todo.works.push(Work::Grow(spec.bytes));
         }
-        if !self.is_wanted() && !self.has_chores() {
+        let is_wanted =
+            self.is_wanted() || self.keeper.session.mount.expects_retry(self.now.monotonic);
+        if (!is_wanted && !self.has_chores()) || self.yields_to_snapshot() {
             self.todo.works.push(Work::Close);
         }
     }
@@ -79,7 +79,9 @@ impl Round<'_> {
         let due = order.filter(|it| self.snapshot_due(it.copy).is_some() && is_well(it.copy));
         let (own, other) =
             (due.filter(|it| it.copy == self.me.id), due.filter(|it| it.copy != self.me.id));
-        let other = other.filter(|it| self.has_other(it.copy, open, &[LegState::InSync]));
+        let other = other.filter(|it| {
+            self.count_others(it.copy, open, &[LegState::InSync]) >= self.required_replicas()
+        });
         let is_leaving =
             order.is_some_and(|it| self.is_detached(it.copy) && open.legs.contains_key(&it.copy));
         match (self.keeper.session.frost, other) {

@@ -23,7 +23,8 @@ fn find(bug: Option<Bug>, flaw: Option<Flaw>, harms: &[&str]) -> World {
     found.unwrap_or_else(|| panic!("{bug:?} {flaw:?} is not found in {SEEDS} seeds"))
 }
 
-const DAMAGE: [&str; 4] = ["a lost write", "two writers", "copies differ", "no copy is in sync"];
+const DAMAGE: [&str; 5] =
+    ["too few replicas", "a lost write", "two writers", "copies differ", "no copy is in sync"];
 
 #[test]
 fn each_wrong_decision_damages_a_volume() {
@@ -34,7 +35,13 @@ fn each_wrong_decision_damages_a_volume() {
 
 #[test]
 fn each_trap_of_the_kernel_damages_a_volume() {
-    for flaw in [Flaw::NoGates, Flaw::Reconnects, Flaw::OwnBitsForgotten, Flaw::InSyncUnflushed] {
+    for flaw in [
+        Flaw::NoGates,
+        Flaw::Reconnects,
+        Flaw::OwnBitsForgotten,
+        Flaw::InSyncUnflushed,
+        Flaw::SeedWithoutRecovery,
+    ] {
         find(None, Some(flaw), &DAMAGE);
     }
 }

@@ -1,7 +1,7 @@
 //! One fault at a time, at the default timings: what happens, and how soon.
 
 use podium_types::kinds::podium::replicated_volume::{
-    AcceptedLoss, ReplicatedVolumeSpec, ReplicatedVolumeStatus, transition,
+    AcceptedLoss, ReplicatedVolumeSpec, ReplicatedVolumeStatus, SnapshotPhase, transition,
 };
 
 use crate::faults::Fault;
@@ -182,8 +182,8 @@ fn a_volume_is_handed_over_between_living_nodes_and_kills_nobody() {
         world.placed = None;
         within(world, 2_000, World::is_whole);
         world.placed = Some(2);
-        within(world, 1_000, runs_on(2));
-        within(world, 5_000, World::is_whole);
+        within(world, 5_000, runs_on(2));
+        assert!(world.is_whole(), "the pod starts with all replicas in sync");
         assert_eq!((count(world, "pods killed"), count(world, "whole resyncs")), (0, 0));
     });
 }
@@ -257,5 +257,69 @@ fn the_api_lets_no_order_give_up_the_last_copy_in_sync_or_use_a_number_twice() {
         assert_eq!(check(|it| it.bytes -= 1), Err("bytes"));
         assert_eq!(check(|it| it.copies[1].erase = true), Ok(()));
         assert_eq!(check(|it| it.erase = true), Ok(()));
+    });
+}
+
+#[test]
+fn new_volume_fails_over_after_its_first_flush() {
+    // The longest partition outlasts both the rejoin timeout and a mount request.
+    for (seed, partition) in (1..=30).zip([0, 3_000, 45_000].into_iter().cycle()) {
+        let world = &mut World::new(seed, Some(2));
+        // The claim is bound once all replicas exist.
+        world.placed = None;
+        within(world, 5_000, World::is_whole);
+        world.harm(1, Fault::Overlay, partition);
+        world.placed = Some(0);
+        flushes_within(world, 5_000 + 2 * partition);
+        assert_eq!(count(world, "blocks resynced") + count(world, "whole resyncs"), 0);
+        world.harm(0, Fault::PowerCut, FOR_GOOD);
+        world.placed = Some(1);
+        within(world, 5_000, runs_on(1));
+    }
+}
+
+#[test]
+fn mount_of_a_used_volume_stops_waiting_for_an_unreachable_replica() {
+    story(2, |world| {
+        world.placed = None;
+        within(world, 2_000, World::is_whole);
+        world.harm(1, Fault::Overlay, FOR_GOOD);
+        world.placed = Some(0);
+        within(world, 12_000, runs_on(0));
+    });
+}
+
+#[test]
+fn volume_below_its_minimum_takes_snapshots_but_no_writes_until_rebuilt() {
+    story(2, |world| {
+        world.set_min_in_sync(2);
+        world.harm(1, Fault::PowerCut, FOR_GOOD);
+        within(world, 12_000, |it| count(it, "pods killed") == 1);
+        assert!(!world.until(60_000, runs_on(0)));
+        let message = world.keeper(0).expect("it runs").waits_for();
+        assert!(message.ends_with("1 of 2 are in sync, and minInSyncCopies is 2"), "{message}");
+        world.order_snapshot(1);
+        within(world, 2_000, |it| count(it, "snapshots") == 1);
+        world.order_copy();
+        flushes_within(world, 10_000);
+    });
+}
+
+#[test]
+fn volume_at_its_minimum_heals_a_short_partition_and_detaches_no_replica() {
+    story(3, |world| {
+        world.set_min_in_sync(2);
+        world.harm(2, Fault::PowerCut, FOR_GOOD);
+        world.pass(5_000);
+        world.harm(1, Fault::Overlay, 5_000);
+        world.pass(5_000);
+        flushes_within(world, 5_000);
+        world.order_snapshot(2);
+        within(world, 2_000, |it| {
+            let snapshot = it.store.volume().status.copy(2).snapshot.as_ref();
+            snapshot.is_some_and(|it| it.phase == SnapshotPhase::Failed)
+        });
+        let counts = ["heals", "legs given up", "pods killed"].map(|it| count(world, it));
+        assert_eq!(counts, [1, 1, 0]);
     });
 }

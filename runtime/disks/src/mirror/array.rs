@@ -12,7 +12,7 @@ use podium_init::os_image::hex;
 use super::attribute::{self, despite};
 use super::gate::Seen;
 use super::head::{self, NUMBERS, Shape};
-use super::{Resync, ioctl};
+use super::ioctl;
 use crate::error::{DiskError, failed};
 
 const NEW_ARRAY: &str = "/sys/module/md_mod/parameters/new_array";
@@ -94,24 +94,15 @@ impl Array {
         self.write("sync_speed_min", RESYNC_KIB_PER_SECOND)
     }
 
-    /// `far`: the copy is another machine's.
-    pub(super) fn add(
-        &self,
-        gate: &Seen,
-        shape: Shape,
-        resync: Resync,
-        far: bool,
-    ) -> Result<(), DiskError> {
+    /// Adds a replica, to which md copies the chunks that are dirty on either side. `far`: the copy is another machine's.
+    pub(super) fn add(&self, gate: &Seen, shape: Shape, far: bool) -> Result<(), DiskError> {
         let add = || {
             let (array, copy) = (open(&self.device())?, open(&gate.path())?);
-            let mut state = if far { ioctl::FAR } else { 0 };
-            if resync == Resync::Partial {
-                self.take_dirty_bits(&copy, shape)?;
-                state |= ioctl::RETURNS;
-            }
+            let state = ioctl::RETURNS | if far { ioctl::FAR } else { 0 };
+            self.take_dirty_bits(&copy, shape)?;
             // md tells nobody which numbers are taken.
             for number in 0..NUMBERS {
-                head::write_joining(&copy, shape, number, resync)?;
+                head::write_joining(&copy, shape, number)?;
                 match ioctl::add(&array, gate.device, number, state) {
                     Err(error) if error.kind() == ErrorKind::ResourceBusy => {}
                     added => return added,

@@ -7,8 +7,6 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 
-use super::Resync;
-
 /// The volume's own bytes come behind it.
 pub(crate) const HEAD_BYTES: u64 = 1 << 20;
 /// What one bit stands for. The first write to a clean chunk waits for its bit, and a copy that was away gets whole chunks; the head
@@ -39,20 +37,14 @@ pub(super) struct Shape {
 
 /// For the copy on which a volume is opened. Its bits stay.
 pub(super) fn write_first(copy: &File, shape: Shape) -> io::Result<()> {
-    copy.write_all_at(&superblock(shape, 0, 0, EVENTS_AT_OPENING), SUPERBLOCK_AT)?;
+    copy.write_all_at(&superblock(shape, 0, EVENTS_AT_OPENING), SUPERBLOCK_AT)?;
     copy.write_all_at(&bitmap(shape), BITMAP_AT)?;
     copy.sync_all()
 }
 
 /// For a copy that joins as the leg of this number. md takes any empty slot if the one that it names is not.
-pub(super) fn write_joining(
-    copy: &File,
-    shape: Shape,
-    number: u32,
-    resync: Resync,
-) -> io::Result<()> {
-    let slot = if resync == Resync::Partial { 0 } else { SPARE };
-    copy.write_all_at(&superblock(shape, number, slot, EVENTS_OF_WHO_JOINS), SUPERBLOCK_AT)?;
+pub(super) fn write_joining(copy: &File, shape: Shape, number: u32) -> io::Result<()> {
+    copy.write_all_at(&superblock(shape, number, EVENTS_OF_WHO_JOINS), SUPERBLOCK_AT)?;
     copy.sync_all()
 }
 
@@ -81,7 +73,7 @@ fn ranges(bits: &[u8], chunks: usize) -> Vec<RangeInclusive<usize>> {
 }
 
 /// `struct mdp_superblock_1` of a RAID1 that is clean, with a bitmap and without a list of bad blocks.
-fn superblock(shape: Shape, number: u32, slot: u16, events: u64) -> Vec<u8> {
+fn superblock(shape: Shape, number: u32, events: u64) -> Vec<u8> {
     const SUM_AT: usize = 216;
     const SLOTS_AT: usize = 256;
     let sectors = |bytes: u64| (bytes / SECTOR_BYTES).to_le_bytes();
@@ -104,7 +96,7 @@ fn superblock(shape: Shape, number: u32, slot: u16, events: u64) -> Vec<u8> {
     put(208, &u64::MAX.to_le_bytes()); // resync_offset
     put(220, &NUMBERS.to_le_bytes());
     for each in 0..NUMBERS {
-        put(SLOTS_AT + 2 * each as usize, &if each == number { slot } else { SPARE }.to_le_bytes());
+        put(SLOTS_AT + 2 * each as usize, &if each == number { 0 } else { SPARE }.to_le_bytes());
     }
     let words = block.as_chunks::<4>().0.iter();
     let sum: u64 = words.map(|word| u64::from(u32::from_le_bytes(*word))).sum();

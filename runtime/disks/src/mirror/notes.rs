@@ -11,6 +11,7 @@ use crate::error::{DiskError, failed, unless_gone};
 
 const BLOCK: &str = "block";
 const JOINING: &str = "joining";
+const SEEDED: &str = "seeded";
 const GROWS_FROM: &str = "grows-from";
 
 /// The folder of one volume.
@@ -42,6 +43,7 @@ impl Notes {
 
     /// A new leg, which is not known to be in sync until [`Notes::joined`].
     pub(super) fn add(&self, leg: u32, offer: Option<&str>) -> Result<(), DiskError> {
+        self.end_seeding(leg)?;
         self.put(&format!("{leg}.{JOINING}"), "")?;
         self.connect(leg, offer.unwrap_or_default())
     }
@@ -66,6 +68,20 @@ impl Notes {
 
     pub(super) fn remove(&self, leg: u32) -> Result<(), DiskError> {
         let path = self.0.join(leg.to_string());
+        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+    }
+
+    /// The offset up to which a leg has been seeded; `None` unless it is being seeded.
+    pub(super) fn seeded(&self, leg: u32) -> Option<u64> {
+        fs::read_to_string(self.0.join(format!("{leg}.{SEEDED}"))).ok()?.parse().ok()
+    }
+
+    pub(super) fn set_seeded(&self, leg: u32, bytes: u64) -> Result<(), DiskError> {
+        self.put(&format!("{leg}.{SEEDED}"), &bytes.to_string())
+    }
+
+    pub(super) fn end_seeding(&self, leg: u32) -> Result<(), DiskError> {
+        let path = self.0.join(format!("{leg}.{SEEDED}"));
         unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 

@@ -212,3 +212,13 @@ fn only_a_node_whose_copy_is_in_sync_takes_a_replicated_volume() {
     assert_eq!(take(&[1, 2]), Ok(()));
     assert!(take(&[1]).is_err_and(|why| why.ends_with("its copy is not in sync")));
 }
+
+#[test]
+fn node_cannot_change_the_minimum_of_in_sync_replicas() {
+    let old = json!({"spec": {"copies": [{"id": 1, "nodeName": "n1"}]}});
+    let mut new = old.clone();
+    assert_eq!(check_record("n1", Some(&old), &new), Ok(()));
+    object::set_annotation(&mut new, MIN_IN_SYNC, Some("2"));
+    let expected = format!("is not allowed to modify {MIN_IN_SYNC}");
+    assert_eq!(check_record("n1", Some(&old), &new), Err(expected));
+}

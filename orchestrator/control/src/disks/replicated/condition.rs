@@ -58,7 +58,11 @@ pub(in crate::disks) fn degraded(
         fresh.into_iter().for_each(|rest| plan.wake(rest));
         return None;
     }
-    Some(format!("{in_sync} of {wanted} copies are in sync: {}", lacking(world, volume)))
+    let effect = match volume.min_in_sync() {
+        minimum if in_sync < minimum => format!(", and writes need {minimum} (minInSyncCopies)"),
+        _ => String::new(),
+    };
+    Some(format!("{in_sync} of {wanted} copies are in sync{effect}: {}", lacking(world, volume)))
 }
 
 /// Why a volume cannot be ordered to have so many bytes. Such an order is never taken back.

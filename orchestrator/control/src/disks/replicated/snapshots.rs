@@ -105,7 +105,7 @@ pub(super) fn waiting_allotments<'a>(
 
 /// What to order for a snapshot of a volume, for the object with this uid. The error is for the user.
 ///
-/// The writer's own copy is the last choice: writers wait for as long as that is read.
+/// A secondary is preferred if the volume can spare one: pods wait while the primary's replica is read.
 pub(in crate::disks) fn order_of_snapshot(
     world: &World,
     volume: &ReplicatedVolume,
@@ -113,7 +113,7 @@ pub(in crate::disks) fn order_of_snapshot(
 ) -> Result<AllotmentSpec, &'static str> {
     let best = living(world, volume).max_by_key(|copy| {
         let has_room = room(world, &copy.node_name, &copy.disk) >= volume.status.bytes;
-        (has_room, volume.status.writer != Some(copy.id))
+        (volume.can_snapshot(copy.id), has_room, volume.status.writer != Some(copy.id))
     });
     let copy = best.ok_or("has no copy in sync on a machine that is there")?;
     Ok(AllotmentSpec {

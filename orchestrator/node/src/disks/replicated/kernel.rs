@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use podium_agent::DriverError;
 use podium_disks::Order;
@@ -15,6 +16,8 @@ use crate::disks::{need_module, told};
 
 /// Has a file for each block volume that pods may have. The kernel shows that only of file systems.
 const GIVEN: &str = "/run/podium/given-devices";
+/// The length of one seeding step, which is how long a mount or a snapshot may have to wait for a rebuild.
+const SEED_STEP: Duration = Duration::from_millis(500);
 
 /// How pods are to have the volume.
 #[derive(Debug, Clone, Default)]
@@ -69,6 +72,7 @@ impl Replicator {
                 let place = offer.as_ref().map_or(Ok(Place::Own), |offer| self.place(offer))?;
                 mirror.join(*leg, &place, if *whole { Resync::Whole } else { Resync::Partial })
             }
+            Work::Seed(leg) => mirror.seed(*leg, SEED_STEP),
             Work::SetWidth(width) => mirror.set_width(*width as u32),
             Work::Grow(bytes) => mirror.grow(*bytes),
             Work::Freeze => mirror.freeze(),
@@ -107,6 +111,7 @@ fn leg(leg: mirror::Leg) -> Leg {
     let state = match leg.state {
         mirror::LegState::Held => LegState::Held,
         mirror::LegState::Syncing { left_bytes } => LegState::Syncing { left_bytes },
+        mirror::LegState::Seeding { left_bytes } => LegState::Seeding { left_bytes },
         mirror::LegState::InSync => LegState::InSync,
         mirror::LegState::Failed => LegState::Failed,
     };

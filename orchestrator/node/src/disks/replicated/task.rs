@@ -161,6 +161,8 @@ impl Task {
         match end {
             End::Call(Some(record)) => self.keeper.answered(record, now),
             End::Call(None) => self.keeper.unanswered(now),
+            // A rebuild has too many steps to log; its progress is in the volume's status.
+            End::Work(Work::Seed(_), Ok(_)) => self.keeper.worked(Ok(()), now),
             End::Work(work, outcome) => {
                 self.log(&work.to_string(), outcome.as_ref().err());
                 if let Ok(Some(path)) = &outcome {

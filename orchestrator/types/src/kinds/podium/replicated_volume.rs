@@ -26,7 +26,7 @@ use serde_json::Value;
 use super::allotment::AllotmentPhase;
 use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use crate::object::list_at;
+use crate::object::{annotation, list_at};
 use crate::quantity::Quantity;
 use crate::resource::{Definition, Rules, Scope, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
@@ -40,6 +40,10 @@ pub const REPLICATED_DRIVER: &str = "replicated.podium.dev";
 
 /// Before the volume's name in the `source` of an Allotment that a [`SnapshotOrder`] fills.
 pub const SOURCE_PREFIX: &str = "replicated:";
+
+/// The annotation behind [`ReplicatedVolume::min_in_sync`]. Unlike a spec field, it survives an update through an API server of a
+/// release that does not know it.
+pub const MIN_IN_SYNC: &str = "podium.dev/min-in-sync-copies";
 
 /// The number of a copy: from 1, and given once in the life of a volume.
 pub type CopyId = u32;
@@ -67,7 +71,7 @@ pub struct ReplicatedVolumeSpec {
     pub bytes: u64,
     /// It is a device without a file system.
     pub block: bool,
-    /// How many copies it should have. Nodes do not read this.
+    /// How many copies it should have.
     pub replicas: u32,
     /// Who has them; one at most on a node.
     pub copies: Vec<CopyOrder>,
@@ -300,6 +304,22 @@ impl ReplicatedVolume {
         self.in_sync().any(|it| it.id == id)
     }
 
+    /// The number of replicas that a write must reach before it is acknowledged: between 1 and `spec.replicas`.
+    #[must_use]
+    pub fn min_in_sync(&self) -> usize {
+        let value = self.metadata.annotations.as_ref().and_then(|all| all.get(MIN_IN_SYNC));
+        let minimum: u32 = value.and_then(|it| it.parse().ok()).unwrap_or(1);
+        minimum.min(self.spec.replicas).max(1) as usize
+    }
+
+    /// Whether a snapshot may be read from this in-sync replica. A secondary is detached for a snapshot, which must not take a
+    /// volume that pods use below [`Self::min_in_sync`].
+    #[must_use]
+    pub fn can_snapshot(&self, id: CopyId) -> bool {
+        let is_detached = self.status.serving && self.status.writer != Some(id);
+        !is_detached || self.min_in_sync() == 1 || self.in_sync().count() > self.min_in_sync()
+    }
+
     /// The copy whose node has the volume.
     #[must_use]
     pub fn writer(&self) -> Option<&CopyOrder> {
@@ -351,6 +371,18 @@ impl Rules for ReplicatedVolumeRules {
             Ok(spec) => spec.unwrap_or_default(),
             Err(error) => return report.forbidden(&path, &error.to_string()),
         };
+        let minimum = annotation(object, MIN_IN_SYNC);
+        if let Some(value) = minimum
+            && minimum != old.and_then(|old| annotation(old, MIN_IN_SYNC))
+            && !value.parse::<u32>().is_ok_and(|it| (1..=spec.replicas).contains(&it))
+        {
+            let detail = format!("must be between 1 and spec.replicas ({})", spec.replicas);
+            report.invalid(
+                &Path::Root.child("metadata").child("annotations").key(MIN_IN_SYNC),
+                value,
+                &detail,
+            );
+        }
         let old = old.and_then(|old| ReplicatedVolume::deserialize(old).ok());
         if let Err((field, why)) = transition::check_order(old.as_ref(), &spec) {
             report.forbidden(&path.child(field), why);
