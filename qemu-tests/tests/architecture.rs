@@ -155,6 +155,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "podium-backup",
             "podium-image",
+            "podium-images",
             "podium-init",
             "podium-peer",
             "podium-qemu-tests",

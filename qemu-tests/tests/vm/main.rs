@@ -11,6 +11,8 @@ mod kernel;
 mod kills;
 mod mounts;
 mod network;
+mod outbound;
+mod pause;
 mod power;
 mod recorder;
 mod recovery;
