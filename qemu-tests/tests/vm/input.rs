@@ -171,6 +171,15 @@ fn cannot_pull(rig: &mut Rig, pod: &str, image: &str, why: &str) -> anyhow::Resu
     })
 }
 
+/// Checks that `podium why` blames the route to the registry rather than the image's name, and gives this advice.
+fn diagnosed_as_unreachable(rig: &mut Rig, pod: &str, advice: &str) -> anyhow::Result<()> {
+    rig.until("the diagnosis", |rig| {
+        let trouble = rig.kubectl.run(&["get", &format!("trouble/pod.{pod}"), "-o", "json"])?;
+        ensure!(trouble.contains("RegistryUnreachable") && trouble.contains(advice), "{trouble}");
+        Ok(Some(()))
+    })
+}
+
 fn an_image_that_is_not_there(rig: &mut Rig) -> anyhow::Result<()> {
     pod_of(rig, "missing-image", "busybox:no-such-tag")?;
     cannot_pull(
@@ -180,7 +189,8 @@ fn an_image_that_is_not_there(rig: &mut Rig) -> anyhow::Result<()> {
         "failed to pull image \"docker.io/library/busybox:no-such-tag\": https://10.77.0.1:5000: manifest \
          library/busybox:no-such-tag not found: manifest unknown; https://registry-1.docker.io: manifest \
          library/busybox:no-such-tag: failed to lookup address information: Name or service not known",
-    )
+    )?;
+    diagnosed_as_unreachable(rig, "missing-image", "--offline")
 }
 
 /// A registry whose authority is not the one that the config names: [`strange_authority`].
@@ -193,7 +203,8 @@ fn a_registry_with_a_wrong_certificate(rig: &mut Rig) -> anyhow::Result<()> {
         "failed to pull image \"registry.test/library/busybox:latest\": https://10.77.0.1:5000: tls: failed to verify \
          certificate: certificate signed by unknown authority; https://registry.test: manifest library/busybox:latest: failed \
          to lookup address information: Name or service not known",
-    )
+    )?;
+    diagnosed_as_unreachable(rig, "wrong-certificate", "machine.certificates")
 }
 
 fn a_damaged_layer_and_its_repair(rig: &mut Rig) -> anyhow::Result<()> {

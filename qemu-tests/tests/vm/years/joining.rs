@@ -86,11 +86,19 @@ fn images_need_their_signature_and_their_login(rig: &mut Rig) -> anyhow::Result<
     says(rig, "signed", "Succeeded")?;
     says(rig, "unsigned", "is not signed by a key that imageSignatures has for docker.io/signed")?;
     says(rig, "owner", "Succeeded")?;
-    let pods =
-        [pod("colleague", &private, "Never", "{name: login}"), pod("other", &private, "Never", "")];
+    // The same login in the legacy format, under a wildcard with a path.
+    let entry = json!({"username": "ada", "password": "sesame"});
+    let data = json!({format!("*.*.*.*:{GATEWAY_PORT}/private"): entry});
+    let (kind, data) =
+        ("--type=kubernetes.io/dockercfg", format!("--from-literal=.dockercfg={data}"));
+    rig.kubectl.run(&["create", "secret", "generic", "legacy", kind, &data])?;
+    let pods = [
+        pod("colleague", &private, "Never", "{name: legacy}"),
+        pod("other", &private, "Never", ""),
+    ];
     rig.apply(&pods.concat())?;
     says(rig, "other", "ErrImageNeverPull")?;
     says(rig, "colleague", "Succeeded")?;
     rig.kubectl.run(&["delete", "pods", "-l", "scenario=joining"])?;
-    rig.kubectl.run(&["delete", "secret", "login"]).map(drop)
+    rig.kubectl.run(&["delete", "secret", "login", "legacy"]).map(drop)
 }
