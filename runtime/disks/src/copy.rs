@@ -32,7 +32,7 @@ pub(crate) fn written(file: &File, head_bytes: u64) -> io::Result<Vec<Piece>> {
             at => at?,
         };
         end = seek(file, SeekFrom::Hole(at))?;
-        pieces.push(Piece { at: at - head_bytes, bytes: end - at });
+        pieces.push(Piece { at: at.saturating_sub(head_bytes), bytes: end.saturating_sub(at) });
     }
 }
 
@@ -43,9 +43,9 @@ pub(crate) fn sum(pieces: &[Piece]) -> u64 {
 /// Splits pieces so that each fits into a [`Buffer`].
 pub(crate) fn split(pieces: &[Piece]) -> impl Iterator<Item = Piece> {
     pieces.iter().flat_map(|piece| {
-        let end = piece.at + piece.bytes;
+        let end = piece.at.saturating_add(piece.bytes);
         let starts = (piece.at..end).step_by(BUFFER_BYTES as usize);
-        starts.map(move |at| Piece { at, bytes: BUFFER_BYTES.min(end - at) })
+        starts.map(move |at| Piece { at, bytes: BUFFER_BYTES.min(end.saturating_sub(at)) })
     })
 }
 
@@ -84,7 +84,7 @@ impl Buffer {
     ) -> io::Result<Data<'_>> {
         let start = self.0.as_ptr().align_offset(ALIGNMENT);
         let bytes = &mut self.0[start..start + piece.bytes as usize];
-        file.read_exact_at(bytes, head_bytes + piece.at)?;
+        file.read_exact_at(bytes, head_bytes.saturating_add(piece.at))?;
         let mut nonzero: Vec<Range<usize>> = Vec::new();
         for (block, at) in bytes.chunks(ZEROES.len()).zip((0..).step_by(ZEROES.len())) {
             match nonzero.last_mut() {
@@ -100,15 +100,20 @@ impl Buffer {
 impl Data<'_> {
     /// The pieces that [`Self::write_to`] writes.
     pub(crate) fn pieces(&self) -> Vec<Piece> {
-        let piece =
-            |it: &Range<usize>| Piece { at: self.at + it.start as u64, bytes: it.len() as u64 };
+        let piece = |it: &Range<usize>| Piece {
+            at: self.at.saturating_add(it.start as u64),
+            bytes: it.len() as u64,
+        };
         self.nonzero.iter().map(piece).collect()
     }
 
     /// Writes the non-zero parts to the same offsets behind the head of another file.
     pub(crate) fn write_to(&self, file: &File, head_bytes: u64) -> io::Result<()> {
         self.nonzero.iter().try_for_each(|range| {
-            file.write_all_at(&self.bytes[range.clone()], head_bytes + self.at + range.start as u64)
+            file.write_all_at(
+                &self.bytes[range.clone()],
+                head_bytes.saturating_add(self.at).saturating_add(range.start as u64),
+            )
         })
     }
 }

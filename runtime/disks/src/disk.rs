@@ -116,7 +116,12 @@ impl Disk {
         entries.map(|entry| entry.path()).filter(|path| is_volume(path)).filter_map(|path| {
             let file = fs::metadata(&path).ok()?;
             // Blocks of 512 bytes, whatever the file system's are (stat(2)).
-            Some((path, file.len().checked_sub(file.blocks() * 512).filter(|bytes| *bytes > 0)?))
+            Some((
+                path,
+                file.len()
+                    .checked_sub(file.blocks().saturating_mul(512))
+                    .filter(|bytes| *bytes > 0)?,
+            ))
         })
     }
 
@@ -135,7 +140,7 @@ fn is_volume(path: &Path) -> bool {
 
 fn kept_bytes(is_state: bool, size_bytes: u64) -> u64 {
     match is_state {
-        true => (size_bytes / 100 * STATE_KEPT_PERCENT).max(STATE_KEPT_BYTES),
+        true => (size_bytes / 100).saturating_mul(STATE_KEPT_PERCENT).max(STATE_KEPT_BYTES),
         false => size_bytes / 100 * OTHER_KEPT_PERCENT,
     }
 }

@@ -126,11 +126,15 @@ impl Disks {
         if bytes > found.bytes {
             let head = found.form.head_bytes();
             // What an attempt that was cut short has reserved behind the end would count twice.
-            let shorten = || file.set_len(head + found.bytes).map_err(failed("shorten", path));
+            let shorten =
+                || file.set_len(head.saturating_add(found.bytes)).map_err(failed("shorten", path));
             shorten()?;
-            let more = Piece { at: head + found.bytes, bytes: bytes - found.bytes };
+            let more = Piece {
+                at: head.saturating_add(found.bytes),
+                bytes: bytes.saturating_sub(found.bytes),
+            };
             self.reserve(&found.disk, (&file, path), &[more]).inspect_err(|_| drop(shorten()))?;
-            file.set_len(head + bytes).map_err(failed("lengthen", path))?;
+            file.set_len(head.saturating_add(bytes)).map_err(failed("lengthen", path))?;
         }
         // Before a file system relies on it.
         file.sync_all().map_err(failed("sync", path))?;
@@ -205,9 +209,10 @@ impl Disks {
         let smallest = if order.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
         let bytes = whole_mib(order.bytes).max(smallest);
         let head = order.form().head_bytes();
-        let (disk, file) = self.begin(order, head + bytes, head + bytes)?;
+        let (disk, file) =
+            self.begin(order, head.saturating_add(bytes), head.saturating_add(bytes))?;
         let path = disk.unfinished(order.name);
-        self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes: head + bytes }])?;
+        self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes: head.saturating_add(bytes) }])?;
         let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
         if let Some(template) = fitting.filter(|_| !order.block) {
             let written =
@@ -228,7 +233,7 @@ impl Disks {
         let from = File::open(&source.path).map_err(failed("open", &source.path))?;
         let (skipped, head) = (source.form.head_bytes(), order.form().head_bytes());
         let written = || copy::written(&from, skipped).map_err(failed("read", &source.path));
-        let bytes = head + whole_mib(order.bytes).max(source.bytes);
+        let bytes = head.saturating_add(whole_mib(order.bytes).max(source.bytes));
         // No writer is held for a copy that has no room.
         let needed = if order.snapshot { copy::sum(&written()?) } else { bytes };
         let (disk, file) = match self.begin(order, bytes, needed) {
@@ -302,7 +307,11 @@ fn finish(disk: &Disk, file: &File, order: &Order<'_>) -> Result<u64, DiskError>
     copy::forget(file);
     fs::rename(disk.unfinished(order.name), &path).map_err(failed("name", &path))?;
     disk.sync()?;
-    Ok(file.metadata().map_err(failed("look at", &path))?.len() - order.form().head_bytes())
+    Ok(file
+        .metadata()
+        .map_err(failed("look at", &path))?
+        .len()
+        .saturating_sub(order.form().head_bytes()))
 }
 
 fn fill_holes(path: &Path) -> Result<(), DiskError> {

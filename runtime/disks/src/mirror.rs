@@ -349,7 +349,7 @@ impl Mirror<'_> {
             for leg in self.notes.legs() {
                 let gate = self.gate(leg);
                 let turn = self.disks.turns.take(gate.name())?;
-                let seen = gate.lengthen(HEAD_BYTES + bytes)?;
+                let seen = gate.lengthen(HEAD_BYTES.saturating_add(bytes))?;
                 drop(turn);
                 array.use_all_of(&seen)?;
             }
@@ -459,7 +459,7 @@ impl Mirror<'_> {
 
     /// A new gate in front of a copy of at least so many bytes.
     fn lay(&self, leg: u32, place: &Place, bytes: u64) -> Result<gate::Seen, DiskError> {
-        let (gate, length) = (self.gate(leg), HEAD_BYTES + bytes);
+        let (gate, length) = (self.gate(leg), HEAD_BYTES.saturating_add(bytes));
         match place {
             Place::Own => {
                 self.notes.add(leg, None)?;

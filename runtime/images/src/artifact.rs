@@ -105,11 +105,12 @@ impl Download {
                 None => return Ok(None),
                 Some(Err(error)) => self.go_on_after(error).await?,
                 Some(Ok(piece)) => {
-                    let known = usize::try_from(self.given - self.arrived).unwrap_or(usize::MAX);
-                    self.arrived += piece.len() as u64;
+                    let known = usize::try_from(self.given.saturating_sub(self.arrived))
+                        .unwrap_or(usize::MAX);
+                    self.arrived = self.arrived.saturating_add(piece.len() as u64);
                     let piece = piece.slice(known.min(piece.len())..);
                     if !piece.is_empty() {
-                        self.given += piece.len() as u64;
+                        self.given = self.given.saturating_add(piece.len() as u64);
                         return Ok(Some(piece));
                     }
                 }

@@ -78,7 +78,8 @@ pub(crate) async fn run(
 ) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
     let alone = Arc::clone(&inner.loading).lock_owned().await;
     fits(offer.bytes, inner.store.disk_space()?, inner.config.limits.free_percent)?;
-    let limit = SILENCE + Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_EACH));
+    let limit = SILENCE
+        .saturating_add(Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_EACH)));
     let slow = |_| LoadError::Broken(format!("it takes more than {} s", limit.as_secs()));
     let file = timeout(limit, receive(inner, offer.bytes, body)).await.map_err(slow)??;
     let inner = Arc::clone(inner);
@@ -97,7 +98,7 @@ fn fits(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError>
 
 /// The bytes that are free beyond what has to stay so.
 fn spare(disk: DiskSpace, free_percent: u64) -> u64 {
-    disk.free_bytes.saturating_sub(disk.total_bytes / 100 * free_percent)
+    disk.free_bytes.saturating_sub((disk.total_bytes / 100).saturating_mul(free_percent))
 }
 
 async fn receive(

@@ -291,12 +291,13 @@ impl Store {
     /// The bytes that a layer takes on the disk; none if it is not there.
     pub(crate) fn layer_bytes(&self, diff_id: &Digest) -> u64 {
         let mut folders = vec![self.layer(diff_id)];
-        let mut bytes = 0;
+        let mut bytes = 0_u64;
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
                 let Ok(metadata) = entry.metadata() else { continue };
                 // A file of several names is counted in parts.
-                bytes += metadata.blocks() * 512 / metadata.nlink().max(1);
+                let size = metadata.blocks().saturating_mul(512);
+                bytes = bytes.saturating_add(size.checked_div(metadata.nlink()).unwrap_or(size));
                 if metadata.is_dir() {
                     folders.push(entry.path());
                 }

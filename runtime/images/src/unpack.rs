@@ -111,9 +111,9 @@ fn extract<R: Read>(
     limits: &Limits,
 ) -> Result<bool, UnpackError> {
     let mut tree = Tree::open(target, lower).map_err(io_error("open", target))?;
-    let mut entries = 0;
+    let mut entries = 0_u64;
     while let Some(entry) = archive.next_entry()? {
-        entries += 1;
+        entries = entries.saturating_add(1);
         if entries > limits.layer_entries {
             let most = limits.layer_entries;
             return Err(UnpackError::TooLarge(format!("the layer has more than {most} entries")));
@@ -164,7 +164,7 @@ fn write_content(
     let mut written_to = 0;
     for extent in &entry.extents {
         for offset in extent.clone().step_by(BUFFER_BYTES as usize) {
-            let piece = &mut buffer[..(extent.end - offset).min(BUFFER_BYTES) as usize];
+            let piece = &mut buffer[..extent.end.saturating_sub(offset).min(BUFFER_BYTES) as usize];
             content.read_exact(piece).map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => {
                     UnpackError::Archive(format!("it ends within {path:?}"))

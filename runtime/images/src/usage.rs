@@ -40,7 +40,7 @@ impl DiskSpace {
     #[must_use]
     pub fn used_percent(&self) -> u64 {
         let free = self.free_bytes.saturating_mul(100).checked_div(self.total_bytes);
-        100 - free.unwrap_or(100).min(100)
+        100_u64.saturating_sub(free.unwrap_or(100).min(100))
     }
 }
 
@@ -51,7 +51,8 @@ impl Thresholds {
         if disk.used_percent() < self.high_percent {
             return 0;
         }
-        let free = (disk.total_bytes / 100).saturating_mul(100 - self.low_percent);
+        let free =
+            (disk.total_bytes / 100).saturating_mul(100_u64.saturating_sub(self.low_percent));
         free.saturating_sub(disk.free_bytes)
     }
 }
@@ -114,7 +115,7 @@ pub(crate) fn choose(
     for layer in images.iter().flat_map(|image| &image.layers) {
         *users.entry(layer).or_default() += 1;
     }
-    let (mut chosen, mut freed_bytes) = (BTreeSet::new(), 0);
+    let (mut chosen, mut freed_bytes) = (BTreeSet::new(), 0_u64);
     for image in unused {
         if freed_bytes >= wanted_bytes {
             break;
@@ -125,7 +126,8 @@ pub(crate) fn choose(
                 *count
             });
             if left == 0 {
-                freed_bytes += layer_bytes.get(layer).copied().unwrap_or(0);
+                freed_bytes =
+                    freed_bytes.saturating_add(layer_bytes.get(layer).copied().unwrap_or(0));
             }
         }
         chosen.insert(image.digest.clone());

@@ -237,6 +237,7 @@ pub struct CpuQuota {
 /// `cpu.weight` for a CPU request in thousandths of a core: the request as cgroup v1 shares (1024 per core, at least 2),
 /// then mapped linearly from 2–262,144 to 1–10,000 as the field does, so that two pods keep the ratio of their requests.
 #[must_use]
+#[allow(clippy::arithmetic_side_effects, reason = "`shares` is clamped")]
 pub fn cpu_weight(request_millicores: u64) -> u64 {
     let shares = (request_millicores.saturating_mul(1024) / 1000).clamp(2, 262_144);
     1 + (shares - 2) * 9_999 / 262_142

@@ -39,7 +39,7 @@ impl MountState {
     }
 
     pub(super) fn expects_retry(&self, now: Duration) -> bool {
-        self.waiting.is_some_and(|(_, latest)| now < latest + LINGER)
+        self.waiting.is_some_and(|(_, latest)| now < latest.saturating_add(LINGER))
     }
 }
 
@@ -99,7 +99,7 @@ impl Round<'_> {
         };
         let is_new = volume.status.epoch == 1 && volume.in_sync().count() == 1;
         !self.keeper.session.mount.was_mounted
-            && (is_new || self.now.monotonic < since + self.keeper.timings.rejoin)
+            && (is_new || self.now.monotonic < since.saturating_add(self.keeper.timings.rejoin))
             && volume.spec.members().any(can_rejoin)
     }
 

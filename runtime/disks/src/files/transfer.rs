@@ -17,6 +17,10 @@ impl Disks {
     ///
     /// # Errors
     /// It is not there, or no snapshot: a volume would change while it is read.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "offsets within the file, and `part_bytes` is a constant of the backup format"
+    )]
     pub fn read_snapshot(
         &self,
         name: &str,

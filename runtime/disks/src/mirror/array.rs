@@ -53,7 +53,7 @@ impl Array {
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.read("component_size").parse().unwrap_or(0) * 1024
+        self.read("component_size").parse().unwrap_or(0_u64).saturating_mul(1024)
     }
 
     pub(super) fn member(&self, gate: &Seen) -> Option<Member> {
@@ -63,7 +63,7 @@ impl Array {
     /// What the copies that are being written anew have not been compared with yet.
     pub(super) fn left_bytes(&self) -> u64 {
         let done = self.read("sync_completed").split(' ').next().and_then(|it| it.parse().ok());
-        self.bytes().saturating_sub(done.unwrap_or(0) * 512)
+        self.bytes().saturating_sub(done.unwrap_or(0_u64).saturating_mul(512))
     }
 
     /// md calls a leg in sync before it has flushed what it wrote there. It has done so when the recovery is over, or the next has begun.
@@ -148,7 +148,7 @@ impl Array {
         if first >= end {
             return Ok(());
         }
-        self.write("bitmap_set_bits", &format!("{first}-{}", end - 1))
+        self.write("bitmap_set_bits", &format!("{first}-{}", end.saturating_sub(1)))
     }
 
     pub(super) fn stop(&self) -> Result<(), DiskError> {

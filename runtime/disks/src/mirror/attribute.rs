@@ -29,10 +29,10 @@ pub(super) fn despite<T>(
     passing: io::ErrorKind,
     mut attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let end = Instant::now() + SOON;
+    let began = Instant::now();
     loop {
         match attempt() {
-            Err(error) if error.kind() == passing && Instant::now() < end => {
+            Err(error) if error.kind() == passing && began.elapsed() < SOON => {
                 std::thread::sleep(AGAIN);
             }
             done => return done,

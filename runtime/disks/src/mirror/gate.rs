@@ -132,5 +132,9 @@ fn seen(status: Status) -> Seen {
         Some(behind) if words.next() == Some("A") => Passage::Open(behind),
         _ => Passage::Held,
     };
-    Seen { device: status.device, passage, bytes: status.target.sectors * SECTOR_BYTES }
+    Seen {
+        device: status.device,
+        passage,
+        bytes: status.target.sectors.saturating_mul(SECTOR_BYTES),
+    }
 }

@@ -57,7 +57,7 @@ pub(super) fn chunks(bytes: u64) -> u64 {
 pub(super) fn dirty(copy: &File, shape: Shape) -> io::Result<Vec<RangeInclusive<usize>>> {
     let chunks = usize::try_from(chunks(shape.bytes)).map_err(io::Error::other)?;
     let mut bits = vec![0; chunks.div_ceil(8)];
-    copy.read_exact_at(&mut bits, BITMAP_AT + BITMAP_HEAD_BYTES as u64)?;
+    copy.read_exact_at(&mut bits, BITMAP_AT.saturating_add(BITMAP_HEAD_BYTES as u64))?;
     Ok(ranges(&bits, chunks))
 }
 
@@ -100,7 +100,7 @@ fn superblock(shape: Shape, number: u32, events: u64) -> Vec<u8> {
     }
     let words = block.as_chunks::<4>().0.iter();
     let sum: u64 = words.map(|word| u64::from(u32::from_le_bytes(*word))).sum();
-    let folded = (sum & 0xffff_ffff) + (sum >> 32);
+    let folded = (sum & 0xffff_ffff).saturating_add(sum >> 32);
     block[SUM_AT..SUM_AT + 4].copy_from_slice(&folded.to_le_bytes()[..4]);
     block
 }

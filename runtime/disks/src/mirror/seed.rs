@@ -86,17 +86,17 @@ fn copy_used(
             unused_until = local.map_or(at, |file| next_data(file, at)).min(end);
         }
         if at < unused_until {
-            let bytes = ZEROING_BYTES.min(unused_until - at);
-            zero(&target, HEAD_BYTES + at, bytes)?;
-            at += bytes;
+            let bytes = ZEROING_BYTES.min(unused_until.saturating_sub(at));
+            zero(&target, HEAD_BYTES.saturating_add(at), bytes)?;
+            at = at.saturating_add(bytes);
         } else {
-            let bytes = BUFFER_BYTES.min(end - at);
+            let bytes = BUFFER_BYTES.min(end.saturating_sub(at));
             let data = buffer.read(&source, 0, Piece { at, bytes })?;
             if copy::sum(&data.pieces()) < bytes {
-                zero(&target, HEAD_BYTES + at, bytes)?;
+                zero(&target, HEAD_BYTES.saturating_add(at), bytes)?;
             }
             data.write_to(&target, HEAD_BYTES)?;
-            at += bytes;
+            at = at.saturating_add(bytes);
         }
         if began.elapsed() >= budget {
             break;
@@ -107,8 +107,8 @@ fn copy_used(
 
 /// The start of the first buffer-sized range from `at` on that may contain data.
 fn next_data(replica: &File, at: u64) -> u64 {
-    match seek(replica, SeekFrom::Data(HEAD_BYTES + at)) {
-        Ok(found) => (found - HEAD_BYTES) / BUFFER_BYTES * BUFFER_BYTES,
+    match seek(replica, SeekFrom::Data(HEAD_BYTES.saturating_add(at))) {
+        Ok(found) => (found.saturating_sub(HEAD_BYTES) / BUFFER_BYTES).saturating_mul(BUFFER_BYTES),
         Err(rustix::io::Errno::NXIO) => u64::MAX,
         Err(_) => at,
     }

@@ -67,7 +67,7 @@ impl Remote<'_> {
                     Ok(Some(chunk)) => chunk,
                     ended => break ended,
                 };
-                length += chunk.len() as u64;
+                length = length.saturating_add(chunk.len() as u64);
                 if length > *size {
                     return Err(self.invalid(format!(
                         "layer {digest} is longer than the {size} bytes in its manifest"
@@ -97,7 +97,7 @@ async fn open_at(path: PathBuf, length: u64) -> io::Result<tokio::fs::File> {
 /// The hash state and length of a file. A missing file counts as empty.
 pub(super) fn hash_file(path: &Path) -> io::Result<(Sha256, u64)> {
     let mut hash = Sha256::new();
-    let mut length = 0;
+    let mut length = 0_u64;
     let mut file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((hash, 0)),
@@ -109,7 +109,7 @@ pub(super) fn hash_file(path: &Path) -> io::Result<(Sha256, u64)> {
             0 => return Ok((hash, length)),
             read => {
                 hash.update(buffer.get(..read).unwrap_or_default());
-                length += read as u64;
+                length = length.saturating_add(read as u64);
             }
         }
     }

@@ -39,7 +39,7 @@ pub(super) async fn borrow(
     }
     let lent = &Unproven(path.with_extension("lent")).0;
     for neighbour in neighbours {
-        let limit = PATIENCE + Duration::from_micros(layer.size);
+        let limit = PATIENCE.saturating_add(Duration::from_micros(layer.size));
         let got = tokio::time::timeout(limit, receive(&**neighbour, layer, lent)).await;
         if got.is_ok_and(|digest| digest.as_ref() == Some(&layer.digest)) {
             return std::fs::rename(lent, path).is_ok();

@@ -135,7 +135,7 @@ fn contents(path: &Path, size: u64, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
     while offset < size {
         let hole = seek(&file, SeekFrom::Hole(offset))?;
         seek(&file, SeekFrom::Start(offset))?;
-        let mut data = (&file).take(hole - offset);
+        let mut data = (&file).take(hole.saturating_sub(offset));
         while let length @ 1.. = data.read(buffer)? {
             hash.update(buffer.get(..length).unwrap_or_default());
         }

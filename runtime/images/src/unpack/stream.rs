@@ -57,7 +57,7 @@ impl<R: Read> Counted<R> {
 impl<R: Read> Read for Counted<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.inner.read(buffer)?;
-        self.bytes += length as u64;
+        self.bytes = self.bytes.saturating_add(length as u64);
         if self.bytes > self.allowed {
             self.exhausted = true;
             return Err(io::Error::other("more bytes than allowed"));

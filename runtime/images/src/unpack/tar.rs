@@ -140,7 +140,7 @@ impl<R: Read> Archive<R> {
 
     fn begin(&mut self, size: u64) {
         self.content = size;
-        self.padding = size.wrapping_neg() % BLOCK as u64;
+        self.padding = size.wrapping_neg().rem_euclid(BLOCK as u64);
     }
 
     /// The next header. A block of zeros, or the end of the stream between entries, ends the archive.
@@ -197,7 +197,7 @@ impl<R: Read> Archive<R> {
 impl<R: Read> Read for Archive<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.inner.by_ref().take(self.content).read(buffer)?;
-        self.content -= length as u64;
+        self.content = self.content.saturating_sub(length as u64);
         Ok(length)
     }
 }
@@ -236,8 +236,10 @@ fn until_nul(bytes: &[u8]) -> &[u8] {
 fn numeric_field<T: TryFrom<i128>>(bytes: &[u8]) -> Option<T> {
     let value = match bytes {
         [first @ 0x80..=0xff, rest @ ..] => {
-            let high = i128::from(first & 0x3f) - i128::from(first & 0x40);
-            rest.iter().fold(high, |value, byte| value * 256 + i128::from(*byte))
+            let high = i128::from(first & 0x3f).saturating_sub(i128::from(first & 0x40));
+            rest.iter().fold(high, |value, byte| {
+                value.saturating_mul(256).saturating_add(i128::from(*byte))
+            })
         }
         _ => match bytes.split(|byte| matches!(byte, 0 | b' ')).find(|part| !part.is_empty()) {
             Some(digits) => i128::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()?,
@@ -318,6 +320,7 @@ fn number<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
 }
 
 /// Seconds with any number of decimals, possibly negative.
+#[allow(clippy::arithmetic_side_effects, reason = "the digits add up to less than a second")]
 fn pax_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;
     let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));

@@ -67,11 +67,11 @@ impl Sparse {
             _ => return None,
         }
         let size = self.size?;
-        let (mut extents, mut end, mut stored) = (Vec::new(), 0, 0);
+        let (mut extents, mut end, mut stored) = (Vec::new(), 0, 0_u64);
         for pair in self.numbers.chunks(2) {
             let &[offset, length] = pair else { return None };
             end = offset.checked_add(length).filter(|new| offset >= end && *new <= size)?;
-            stored += length;
+            stored = stored.saturating_add(length);
             extents.push(offset..end);
         }
         (stored == archive.content).then_some((size, extents))
