@@ -7,6 +7,8 @@
 //! Deliberately elsewhere: which addresses those are (the leader's `podium_control::balancer`), and what becomes of their packets
 //! (`podium-dataplane`).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod bgp;
 pub mod link;
 pub mod standing;

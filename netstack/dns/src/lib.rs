@@ -15,6 +15,8 @@
 //!
 //! Deliberately elsewhere: the address that is served and keeping its packets out of conntrack (`podium-dataplane`).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod forward;
 mod names;
 mod observed;

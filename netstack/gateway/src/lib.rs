@@ -13,6 +13,8 @@
 //! Invariants: a new table closes no connection; a request is passed on as it was matched, path and headers; whatever a stranger can
 //! hold has an end in number and in time.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backend;

@@ -12,6 +12,8 @@
 //!
 //! No clock, no sockets, no runtime: servers ask, and close what they are told to. How much is allowed is each server's to say.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod shares;
 mod strangers;
 

@@ -16,6 +16,8 @@
 //! - A pod whose shim died is killed whole before anything of it is started again.
 //! - Nothing is removed across a mount (`removal`), and nothing is mounted that is not on record (`volumes`, `claims`).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod adopt;
 mod agent;
 mod certificates;

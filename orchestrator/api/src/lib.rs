@@ -13,6 +13,8 @@
 //! what only a server needs: negotiation, tables, discovery, watch streams, upgrades. What the kinds look like, what
 //! their fields default to and which values are valid is in `podium-types`.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod admission;
 pub mod audit;
 pub mod auth;

@@ -23,6 +23,8 @@
 //! - A root is written after all that it leads to, and removed before any of it.
 //! - What cannot be read is never taken for empty: nothing is removed while a backup that stays cannot be followed.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod archive;
 mod bucket;
 mod error;

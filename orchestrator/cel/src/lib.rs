@@ -8,6 +8,8 @@
 //! processes that have nothing else, may do nothing else, and are ended by the kernel at their [`Limits`]. The request that a
 //! child dies of is told so, and the next one gets another child. A cluster without expressions has no child.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod child;

@@ -19,6 +19,8 @@
 //!   or it carries the uid, and where the decision was about contents the resourceVersion, of what it was decided on.
 //! - A family of keys (see [`Controller::family`]) is never planned on a world that lacks one of the family's own writes.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod autoscaler;
 pub mod balancer;
 pub mod bugs;

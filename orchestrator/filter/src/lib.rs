@@ -11,6 +11,8 @@
 //! Deliberately elsewhere: what a policy means (`podium-policy`); following the store (`podium-node`). The tests of this crate try the
 //! way from the object to the packet.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod allowed;
 mod groups;
 mod ranges;

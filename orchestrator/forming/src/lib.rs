@@ -16,6 +16,8 @@
 //! - A standing changes under one lock, which is held from the decision until the disk has it. So a future of this crate is
 //!   run to its end or dies with its program: one that is dropped half-way leaves a disk that its program does not know.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod bugs;
 pub mod decision;
 mod formation;

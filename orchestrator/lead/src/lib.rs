@@ -20,6 +20,8 @@
 //! - What is under way when a term ends is dropped with it: it is all in one future.
 //! - Nothing is polled: a leader is woken by its standing, the watch, an answer, or the time that the driver named.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod attempts;
 pub mod bugs;
 mod eviction_delay;

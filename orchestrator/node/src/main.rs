@@ -29,6 +29,8 @@
 //! Crash-only: this process may be killed at any instruction. What it needs again is in the store, in STATE, in the shims
 //! and in the kernel; PID 1 starts it anew.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod addresses;

@@ -26,6 +26,8 @@
 //!
 //! Deliberately elsewhere: what to say and what follows from what is heard (`podium_forming`), the disk, the store.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod announce;
 mod book;
 mod caller;

@@ -31,6 +31,8 @@
 //! Specification: Kubernetes' pod lifecycle, with the statuses, reasons and event texts of kubelet 1.37. Sidecars (KEP-753)
 //! start in their turn among the init containers, are always started again, and end last, in the opposite order.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod admission;
 mod back_off;
 pub mod bugs;

@@ -7,6 +7,8 @@
 //!
 //! Specification: Kubernetes' `networking.k8s.io/v1` NetworkPolicy.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod identity;
 mod policy;
 pub mod roster;

@@ -27,6 +27,8 @@
 //! Deliberately elsewhere: the record and its legal changes (`podium_types`), where copies are and where pods run (`podium_control`),
 //! and the kernel's side (`podium_disks::mirror`).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod bugs;
 mod interface;
 mod keeper;

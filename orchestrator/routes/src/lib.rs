@@ -11,6 +11,8 @@
 //!
 //! Pure: the cluster and the time are handed in, and the same cluster gives the same table on every node.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod addresses;
 mod draft;
 mod endpoints;

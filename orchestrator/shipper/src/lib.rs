@@ -16,6 +16,8 @@
 //!   its file is not left out.
 //! - Without a TelemetryExport none of this runs.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod delivery;
 mod export;
 mod otlp;

@@ -31,6 +31,8 @@
 //! `AsyncRuntime`, over the [`Disk`] and [`Transport`] it is given. [`TokioRuntime`] with
 //! [`disk::os::OsDisk`] is the shipped pair; the simulator brings its own.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod bugs;
 mod config;
 mod consensus;

@@ -7,6 +7,8 @@
 //!
 //! Deliberately elsewhere: who may ask (`podium_api`), and sending anything (`podium_shipper`).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod containers;
 mod histogram;
 pub mod machine;

@@ -8,6 +8,8 @@
 //! [`serde_json::Value`]; [`object`] reads their metadata in place, and the typed views of [`k8s`] are for code that
 //! decides something about a kind. Serving, storing and watching objects is the work of the crates above.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 #[macro_use]
 mod enlist;
 

@@ -16,6 +16,8 @@
 //! Deliberately elsewhere: keys and TLS (`podium_peer`), what a worker is told (`podium_api::share`), what beats mean
 //! (`podium_control::health`).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod crowd;
 pub mod directory;
 pub mod follow;

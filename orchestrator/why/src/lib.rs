@@ -17,6 +17,8 @@
 //! What is said of a namespace rests on its own objects, and on whether the nodes of its pods are well. Anything else is only for those
 //! who [see all](Look::sees_all).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod backup;
 mod balancer;
 mod claim;

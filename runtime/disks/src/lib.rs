@@ -21,6 +21,8 @@
 //! - A file has at most one loop device, so a file system is never mounted twice over.
 //! - What a volume was promised is reserved, and all volumes together leave a part of each disk alone.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod copy;
 mod disk;
 mod error;

@@ -16,6 +16,8 @@
 //!
 //! Specifications: OCI image and distribution; Docker's schema 2, which says the same in other words.
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 mod artifact;
 mod boundary;
 mod collector;

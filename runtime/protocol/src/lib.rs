@@ -34,6 +34,8 @@
 //! file descriptors), or put [`frame::encode`] and [`frame::Decoder`] on its own non-blocking socket (right for
 //! subscriptions, which live long and never carry descriptors).
 
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
 pub mod client;
 mod config;
 pub mod frame;
