@@ -14,7 +14,6 @@
 //! hold has an end in number and in time.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
-
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backend;

@@ -9,7 +9,6 @@
 //! child dies of is told so, and the next one gets another child. A cluster without expressions has no child.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
-
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod child;

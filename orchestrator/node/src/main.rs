@@ -30,7 +30,6 @@
 //! and in the kernel; PID 1 starts it anew.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
-
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod addresses;
