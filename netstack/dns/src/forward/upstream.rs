@@ -62,7 +62,8 @@ struct Open<'a>(&'a Remote);
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        lock(&self.0.state).open = lock(&self.0.state).open.saturating_sub(1);
+        let mut state = lock(&self.0.state);
+        state.open = state.open.saturating_sub(1);
     }
 }
 

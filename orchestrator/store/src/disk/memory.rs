@@ -259,7 +259,9 @@ impl DiskFile for MemoryFile {
             return now(Err(io::Error::other("the disk is broken")));
         }
         lock(&self.file).sync();
-        lock(&self.disk.folder).syncs = lock(&self.disk.folder).syncs.saturating_add(1);
+        let mut folder = lock(&self.disk.folder);
+        folder.syncs = folder.syncs.saturating_add(1);
+        drop(folder);
         self.disk.note_sync();
         now(Ok(()))
     }
