@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::links::machine_name;
 use podium_qemu_tests::postgres::Database;
-use podium_qemu_tests::scenario::Rig;
+use podium_qemu_tests::scenario::{Replicated, Rig};
 
 const POD: &str = "ledger-0";
 const CLAIM: &str = "data-ledger-0";
@@ -57,19 +57,23 @@ fn fail_over(rig: &mut Rig) -> anyhow::Result<String> {
     let began = Instant::now();
     expect_data_away_from(rig, primary, &sum)?;
     println!("the data was read on another machine after {:.1?}", began.elapsed());
-    rig.wait_for_copies(CLAIM)?;
+    rig.wait_for_volume(CLAIM, "the rebuild", |it| it.told["state"] == "Protected")?;
     println!("the lost replica was rebuilt after {:.1?}", began.elapsed());
     Ok(sum)
 }
 
 /// Loses the second original replica too. The rebuilt one may serve the pod only once it has a partner again.
 fn rebuild_and_enforce_minimum(rig: &mut Rig, sum: &str) -> anyhow::Result<()> {
-    let (primary, replicas) = (rig.machine_of(POD)?, rig.wait_for_copies(CLAIM)?.in_sync);
+    let primary = rig.machine_of(POD)?;
+    let is_erasing = |it: &Replicated| it.told["copies"][0]["state"] == "Erasing";
+    let replicas =
+        rig.wait_for_volume(CLAIM, "the lost replica to be dropped", is_erasing)?.in_sync;
     let spare = machine_name((0..3).find(|it| !replicas.contains(it)).context("no spare machine")?);
     rig.kubectl.run(&["cordon", &spare])?;
     rig.cluster.power_on()?;
     rig.wait_for_answers(&[0, 1, 2])?;
     rig.wait_for_ready(&[0, 1, 2])?;
+    rig.wait_for_copies(CLAIM)?;
     rig.kubectl.run(&[
         "annotate",
         "replicatedvolumes",
