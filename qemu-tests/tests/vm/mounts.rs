@@ -48,7 +48,10 @@ spec:
 
 /// An unprivileged pod with nested volumes, a recursively read-only one, and a sysctl of its network interface.
 const NESTED: &str = "
-{apiVersion: v1, kind: ConfigMap, metadata: {name: nested}, data: {key: old}}
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: nested}
+data: {key: old}
 ---
 apiVersion: v1
 kind: Pod
