@@ -20,7 +20,8 @@ const RETRY_LONGEST: Duration = Duration::from_secs(5);
 /// What is to be told to the API.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Wanted {
-    status: Option<PodStatus>,
+    /// With a sequence number: an unchanged status is reported again after the leader has marked the pod not ready.
+    status: Option<(u64, PodStatus)>,
     /// The object is to be deleted after its last status; counts the requests.
     deletions: u64,
 }
@@ -44,7 +45,10 @@ impl Reporter {
 
     /// Reports this status in place of any that was not sent yet.
     pub(crate) fn report(&self, status: PodStatus) {
-        self.wanted.send_modify(|wanted| wanted.status = Some(status));
+        self.wanted.send_modify(|wanted| {
+            let number = wanted.status.as_ref().map_or(0, |(last, _)| last.wrapping_add(1));
+            wanted.status = Some((number, status));
+        });
     }
 
     /// Deletes the object after the last status.
@@ -94,7 +98,7 @@ async fn send(
     sent: &mut Wanted,
 ) -> Result<(), SinkError> {
     let sink = &host.env.statuses;
-    if let Some(status) = next.status.as_ref().filter(|_| next.status != sent.status) {
+    if let Some((_, status)) = next.status.as_ref().filter(|_| next.status != sent.status) {
         sink.write(pod, status).await?;
         sent.status.clone_from(&next.status);
     }

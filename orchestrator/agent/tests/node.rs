@@ -14,6 +14,8 @@ mod mounts;
 mod panics;
 #[path = "node/pods.rs"]
 mod pods;
+#[path = "node/readiness.rs"]
+mod readiness;
 #[path = "node/shims.rs"]
 mod shims;
 #[path = "node/storage.rs"]
