@@ -55,7 +55,7 @@ TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
 # What `make long` runs and the gate does not: with these it does not end in 90 minutes on the slowest machines that it is run on.
-LONG = (binary(=vm) & test(/^(rig|snapshot|bundle|recovery)::/)) + test(=three::three_machines_outlive_leaders_power_and_disks) + \
+LONG = test(extended::) + (binary(=vm) & test(/^(rig|snapshot|bundle|recovery)::/)) + test(=three::three_machines_outlive_leaders_power_and_disks) + \
 	test(=forming::cut_links_and_dying_proposers_never_make_two) + test(=boot::disks_with_foreign_data_are_left_alone) + \
 	test(=input::a_wrong_machine_config_is_named_on_the_console) + test(=torn_tail_kept) + test(=update_ignores_resource_version) + \
 	test(=replace_who_reboots) + test(=let_anybody_vote) + test(=take_two_voters) + test(=go_on_after_fallback) + \
@@ -160,7 +160,7 @@ deny:
 # Namespaces and control groups need root; tests that need them run as root or fail. Those of mirrors run in `vm`.
 unit: test-deps
 	$(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E") $(CLIPPY) \
-	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED))'
+	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
 
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
@@ -200,7 +200,7 @@ vm: test-deps
 
 # All that the gate has no time for, or only for less of.
 long: simulator image test-deps
-	$(call install,buildah mmdebstrap)
+	$(call install,buildah curl mmdebstrap)
 	PODIUM=$(PODIUM) PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + (binary(=vm) & test(/^kills::/))'
 	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
 
