@@ -50,6 +50,7 @@ build rmi --all
 const POSTGRES: &str = r#"
 umoci unpack --image oci:base bundle
 rm -r bundle/rootfs/var/lib/postgresql/15
+chroot bundle/rootfs install -d -o postgres -g postgres /run/postgresql
 cat > bundle/rootfs/entrypoint <<'END'
 #!/bin/sh -e
 initdb --no-sync --auth=trust
