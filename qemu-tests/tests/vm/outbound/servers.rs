@@ -71,8 +71,8 @@ pub(super) fn hub(cache: &Path, directory: &Path) -> anyhow::Result<Registry> {
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.distinguished_name.push(DnType::CommonName, "stand-in CA");
     std::fs::write(directory.join("ca.crt"), ca.self_signed(&ca_key)?.pem())?;
-    let certificate =
-        CertificateParams::new([HUB.to_owned()])?.signed_by(&key, &Issuer::new(ca, &ca_key))?;
+    let certificate = CertificateParams::new([HUB, "127.0.0.1"].map(str::to_owned))?
+        .signed_by(&key, &Issuer::new(ca, &ca_key))?;
     std::fs::write(directory.join("registry.crt"), certificate.pem())?;
     std::fs::write(directory.join("registry.key"), key.serialize_pem())?;
     let registry = Registry::start(cache, directory, GATEWAY)?;
