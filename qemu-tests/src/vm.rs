@@ -30,6 +30,8 @@ mod memory;
 pub use board::{Board, Bus, Netboot, Serial};
 
 const QEMU: &str = "qemu-system-x86_64";
+/// Drive options for one byte a second, after a burst that covers the sectors read before the kernel starts.
+const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
 /// Those of a firmware that has never run.
 const OVMF_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
 /// What a machine's firmware remembers, in the machine's folder.
@@ -537,8 +539,7 @@ impl Vm {
                 // Without unmap, the inode tables that ext4 zeroes would take space on the host.
                 format!("file={},format=raw,discard=unmap", disk.display())
             };
-            let stall =
-                if board.stalled_disk && index == 0 { ",throttling.bps-total=1" } else { "" };
+            let stall = if board.stalled_disk && index == 0 { STALL } else { "" };
             add("-drive", format!("if=none,id=disk{index},{drive}{stall}"));
             // QEMU 7.2 spoils the log when it writes zeroes.
             let features = if logged { ",write-zeroes=off,discard=off" } else { "" };

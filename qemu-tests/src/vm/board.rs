@@ -38,7 +38,7 @@ pub struct Board {
     pub data_disk: Option<PathBuf>,
     /// What its serial port is connected to.
     pub serial: Serial,
-    /// Whether its own disk stops responding after the first request, until [`super::Vm::release_disk`].
+    /// Whether its own disk stops responding after the first 4 KiB, until [`super::Vm::release_disk`].
     pub stalled_disk: bool,
 }
 

@@ -45,7 +45,7 @@ fn machine_with_a_blocked_console_becomes_ready() -> anyhow::Result<()> {
 fn machine_with_a_disk_slower_than_the_watchdog_becomes_ready() -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&blank("vm-boot-slow-disk")?)?;
     rig.cluster.machine(0).board.stalled_disk = true;
-    // With a partition table, the kernel's scan also blocks the loading of the driver.
+    // The kernel scans for partitions while the driver loads, so both boots block there.
     for state in ["made on /dev/vda1", "found on /dev/vda1"] {
         rig.cluster.power_on()?;
         wait_console(&mut rig.cluster, "loading what pods need")?;
