@@ -85,7 +85,9 @@ impl PodEffects {
                         Ok(Some(event)) => effects.answers.event(event),
                         Ok(None) => {}
                         Err(panic) => {
-                            return effects.answers.send(Answer::Panicked(Box::new(command), panic));
+                            return effects
+                                .answers
+                                .send(Answer::Panicked(Box::new(command), panic));
                         }
                     }
                     effects.answers.send(Answer::Done(dispatch));
