@@ -28,7 +28,7 @@ use crate::{output, progress};
 
 /// What the supervisor has said, in the cluster's folder.
 pub(super) const SUPERVISOR_LOG: &str = "supervisor.log";
-/// The supervisor only has to bind a socket.
+/// The supervisor only has to bind a socket, or to exit.
 const SUPERVISOR_LIMIT: Duration = Duration::from_secs(30);
 
 /// What to boot.
@@ -292,6 +292,11 @@ pub(crate) fn down(dir: &Path, Down { name, force, delete }: &Down) -> anyhow::R
             Event::Down => {}
             other => return Err(control::unexpected(&other)),
         }
+        // The supervisor removes the link last. Until then it holds the ports, and `podium up` would find it running.
+        let link = control::link(&layout.cluster());
+        let exited = || Ok((!link.exists()).then_some(()));
+        progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), exited)?
+            .with_context(|| format!("the supervisor of cluster {name} has not exited"))?;
     }
     let mut words = format!("cluster {name} {}", if was_up { "is down" } else { "was not up" });
     if *delete {
