@@ -32,6 +32,8 @@ impl VolumeDriver for LocalDriver {
         // In this order: in a file system that is mounted there, that name is a pod's.
         unmount_all(&place.staging)?;
         unmount_all(&place.staged_device())?;
+        // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not empty.
+        let _ = std::fs::remove_file(place.staged_device());
         self.0.close(&place.handle).map_err(told)
     }
 }
