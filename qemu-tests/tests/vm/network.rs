@@ -225,8 +225,8 @@ fn each_mount_is_of_its_kind(rig: &mut Rig) -> anyhow::Result<()> {
         ("/dev/mqueue", "mqueue", "rw"),
         ("/dev/termination-log", "ext4", "rw"),
         ("/etc/hosts", "ext4", "rw"),
-        ("/etc/resolv.conf", "ext4", "rw"),
-        ("/etc/hostname", "ext4", "rw"),
+        ("/etc/resolv.conf", "ext4", "ro"),
+        ("/etc/hostname", "ext4", "ro"),
     ] {
         let fits = |line: &str| {
             let words: Vec<&str> = line.split(' ').collect();
