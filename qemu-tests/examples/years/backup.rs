@@ -81,7 +81,7 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, targetPort: 
 apiVersion: podium.dev/v1
 kind: AddressPool
 metadata: {name: lan}
-spec: {addresses: [10.0.2.200]}
+spec: {addresses: [10.77.0.200]}
 ---
 apiVersion: v1
 kind: PersistentVolume
@@ -141,7 +141,7 @@ fn brought_back() -> anyhow::Result<()> {
 fn hold_lasts_until_take_over(rig: &mut Rig) -> anyhow::Result<()> {
     let policy =
         |rig: &Rig| rig.field(NAMESPACE, "pv/external", ".spec.persistentVolumeReclaimPolicy");
-    let nodes = |rig: &Rig| rig.field(NAMESPACE, "announcement/10.0.2.200", ".spec.nodes[*]");
+    let nodes = |rig: &Rig| rig.field(NAMESPACE, "announcement/10.77.0.200", ".spec.nodes[*]");
     ensure!(policy(rig)? == "Retain", "the external volume can be deleted during the hold");
     ensure!(nodes(rig)?.is_empty(), "the address is announced during the hold");
     let cause = rig.field("kube-system", "trouble/backupplan.cluster", ".cause")?;
