@@ -149,12 +149,12 @@ planted! {
     delete_ignores_uid: Orchestrator 2, rule("was deleted by a uid that is not its own");
     create_in_terminating_namespace: Orchestrator 2, rule("in a namespace that is being deleted");
     quota_without_guard: Orchestrator 1, rule(" are said to be used, and ");
-    bind_overwrites: Orchestrator 7, rule("and then to");
+    bind_overwrites: Orchestrator 1, rule("and then to");
     double_bind: Orchestrator 2, rule("and then to");
     exceed_surge: Orchestrator 1, rule("its Deployment has");
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
     forget_terminating_pods: Orchestrator 2, rule("m of CPU and its");
-    keep_unfit_announcer: Orchestrator 1, |violation| {
+    keep_unfit_announcer: Orchestrator 10, |violation| {
         matches!(violation, Violation::Stuck(what) if what.contains(", and fit are "))
     };
     first_table_speaks_for_all: Orchestrator 1, rule(" sends it connections by ");
@@ -168,7 +168,7 @@ planted! {
     offer_released_volume: Claims 1, rule(" and is given to another");
     detach_while_in_use: Claims 1, rule(" has it open");
     drop_claim_in_use: Claims 1, rule(" is gone while ");
-    erase_with_deleted_volume: Claims 1, rule(" are erased, and it is there");
+    erase_with_deleted_volume: Claims 3, rule(" are erased, and it is there");
     keep_what_was_lent: Tenants 1, rule(" does not have its share");
     shrink_at_once: Tenants 1, rule("the autoscaler flaps");
     release_unseen: Forming 8, rule(" had accepted ");
