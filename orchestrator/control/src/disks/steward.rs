@@ -5,7 +5,7 @@
 //!           └──(that somebody is gone, or served otherwise)──► deleted ──────────┴──(nobody holds or copies it)──► erase ──► gone
 //! ```
 //!
-//! One that is in use and held by nobody stays: its volume had the policy `Retain`. Nothing is erased while a node may have it mounted.
+//! One that was used and is no longer referenced is kept: its volume had the policy `Retain`. Nothing is erased while a node may have it mounted.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::Allotment;
