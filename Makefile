@@ -142,7 +142,7 @@ spare-stage:
 lint: test-deps
 	cargo fmt --all --check
 	@# The list of kinds names these files by a macro, so that cargo does not know them.
-	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/types/src/kinds/*.rs")
+	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/api/types/src/kinds/*.rs")
 	$(CLIPPY) cargo build $(TESTS) --examples
 
 # Licences, sources and known holes of what is linked.

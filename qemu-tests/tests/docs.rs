@@ -1,4 +1,4 @@
-//! What can be shown of the pages without a machine. That their `podium` is the real one's: `cli/src/pages.rs`; that their commands do
+//! What can be shown of the pages without a machine. That their `podium` is the real one's: `cli/podium/src/pages.rs`; that their commands do
 //! what they say: `examples/pages.rs`.
 
 use std::path::{Path, PathBuf};

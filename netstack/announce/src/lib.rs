@@ -4,7 +4,7 @@
 //! - [`bgp`]: routers are told a route for each.
 //! - [`standing`]: how far a node that hears too few voters may believe that an address is still its own.
 //!
-//! Deliberately elsewhere: which addresses those are (the leader's `podium_control::balancer`), and what becomes of their packets
+//! Deliberately elsewhere: which addresses those are (the leader's `podium_controllers::balancer`), and what becomes of their packets
 //! (`podium-dataplane`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]

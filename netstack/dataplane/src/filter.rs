@@ -13,7 +13,7 @@
 //! A connection is judged once, and gets the filter's generation as its mark. A change that takes anything away begins a new
 //! generation: the next packet of each connection, in whichever direction, is judged as the connection's first would be now.
 //!
-//! Deliberately elsewhere: what policies mean (`podium-policy`), and which rules follow from them (`podium-filter`).
+//! Deliberately elsewhere: what policies mean (`podium-network-policy`), and which rules follow from them (`podium-network-policy-rules`).
 //!
 //! Invariants: whatever is missing in a set closes, so a pod is closed until it is known; a table is never without its rules, not
 //! when another process takes over either; the marks of connections are the filter's alone.

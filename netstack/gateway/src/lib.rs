@@ -7,7 +7,7 @@
 //!                        └── TLS that is passed through ──┘
 //! ```
 //!
-//! It knows nothing of the cluster: what objects mean, and which of two rules comes first, is decided before (`podium_routes`). On a
+//! It knows nothing of the cluster: what objects mean, and which of two rules comes first, is decided before (`podium_gateway_routes`). On a
 //! machine it is a process of its own that has given up all but its ports ([`process`]).
 //!
 //! Invariants: a new table closes no connection; a request is passed on as it was matched, path and headers; whatever a stranger can

@@ -1,4 +1,4 @@
-//! Requests a second to the API alone (`orchestrator/api/examples/serve`): one member on this machine's disk, TLS with a client
+//! Requests a second to the API alone (`orchestrator/api/server/examples/serve`): one member on this machine's disk, TLS with a client
 //! certificate, ConfigMaps of half a kilobyte as JSON, and clients that each have a connection and wait for each answer.
 
 use std::io::{BufRead as _, BufReader};

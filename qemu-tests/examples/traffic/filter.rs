@@ -1,7 +1,7 @@
 //! NetworkPolicies drawn by chance, on a voter and a worker: all pairs of six pods are tried against a model, by TCP in both families.
 //! The worker knows the voter's pods from their roster alone.
 
-#[path = "../../../orchestrator/filter/tests/packets/model.rs"]
+#[path = "../../../orchestrator/network/network-policy-rules/tests/packets/model.rs"]
 mod model;
 
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! A cluster with workloads and volumes is backed up to a bucket, destroyed, and brought back on blank machines with other addresses.
 
-#[path = "../../../orchestrator/backup/tests/backup/s3.rs"]
+#[path = "../../../orchestrator/cluster/backup/tests/backup/s3.rs"]
 mod s3;
 
 use std::process::Command;

@@ -8,8 +8,9 @@ use podium_link::dhcp::message::{Kind, Outgoing, broadcast};
 
 use crate::MAC;
 
-const DEPLOYMENT: &[u8] =
-    include_bytes!("../../../orchestrator/api/tests/server/clients/kubectl-create-deployment.pb");
+const DEPLOYMENT: &[u8] = include_bytes!(
+    "../../../orchestrator/api/server/tests/server/clients/kubectl-create-deployment.pb"
+);
 /// More than there are kinds: the first byte chooses one, and the object fits only its own.
 const KINDS: u8 = 80;
 

@@ -1,5 +1,5 @@
 //! `examples/workloads.yaml` on the shipped image, with the commands that people type about such workloads. What their controllers decide
-//! is shown by the tests of `podium-control`, and under faults by the simulator.
+//! is shown by the tests of `podium-controllers`, and under faults by the simulator.
 
 mod changes;
 mod isolation;

@@ -11,7 +11,7 @@
 //! one copy is a leg. Its gate holds all that the leg fails, neither done nor failed, until the leg is healed or given up: so no write is
 //! acknowledged that a copy lacks, unless somebody has said that it may.
 //!
-//! Deliberately elsewhere: who may write, and when a leg may be given up (`podium_replication`). Nothing is decided here.
+//! Deliberately elsewhere: who may write, and when a leg may be given up (`podium_replicated_volumes`). Nothing is decided here.
 //!
 //! # Invariants
 //!

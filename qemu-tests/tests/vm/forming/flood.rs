@@ -1,6 +1,6 @@
 //! A worker that was taken over and writes all it may: its own server is lost, and nobody else's.
 //!
-//! What it may write stands in `orchestrator/api/src/admission/node_limits.rs`, with tests of each limit.
+//! What it may write stands in `orchestrator/api/server/src/admission/node_limits.rs`, with tests of each limit.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! NetworkPolicies between pods of two machines. What each rule means is tried in namespaces (`podium-filter`); here, that the way from
+//! NetworkPolicies between pods of two machines. What each rule means is tried in namespaces (`podium-network-policy-rules`); here, that the way from
 //! the API to both kernels is whole.
 
 use anyhow::ensure;

@@ -1,6 +1,6 @@
 //! Backup, pruning and restore of one machine against MinIO with a self-signed certificate and Object Lock.
 
-#[path = "../../../../orchestrator/backup/tests/backup/minio.rs"]
+#[path = "../../../../orchestrator/cluster/backup/tests/backup/minio.rs"]
 mod minio;
 
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! Registry errors and their classification.
 //!
 //! The messages appear in pod statuses and events. `podium why` recognises the causes by their wording
-//! (`orchestrator/why/src/pod/image.rs`), so change both together.
+//! (`orchestrator/api/diagnostics/src/pod/image.rs`), so change both together.
 
 use std::error::Error;
 use std::time::{Duration, SystemTime};

@@ -1,0 +1,181 @@
+//! TelemetryExport, our own kind: `podium.dev/v1`, cluster-scoped. Where logs and traces are sent.
+//!
+//! There is one, named `cluster`, and every node reads it.
+//!
+//! Deliberately elsewhere: the sending (`podium_exporter`).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::identity_provider::check_authorities;
+use crate::defaults::absent;
+use crate::object::{at, child_mut, map_of};
+use crate::resource::{Definition, Rules, Scope};
+use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, items, text};
+use crate::{GroupResource, names};
+
+/// `telemetryexports.podium.dev`
+pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "telemetryexports");
+
+/// What the one object is called.
+pub const CLUSTER: &str = "cluster";
+
+/// They say what a request is, which the sender knows best.
+const OWN_HEADERS: [&str; 5] =
+    ["content-encoding", "content-length", "content-type", "host", "transfer-encoding"];
+
+pub(in crate::kinds) fn definition() -> Definition {
+    Definition {
+        scope: Scope::Cluster,
+        counts_generations: true,
+        ..Definition::new(RESOURCE, "TelemetryExport", TelemetryExport)
+    }
+}
+
+struct TelemetryExport;
+
+impl Rules for TelemetryExport {
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(Value::Object(otlp)) = child_mut(map_of(object), "spec").get_mut("otlp") {
+            absent(otlp, "logs", true);
+        }
+    }
+
+    fn name_reasons(&self, name: &str) -> Vec<String> {
+        let reason = format!("there is one TelemetryExport, and its name is {CLUSTER:?}");
+        if name == CLUSTER { Vec::new() } else { vec![reason] }
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        if spec["otlp"].is_null() && spec["syslog"].is_null() {
+            report.required(&path, "at least one of otlp and syslog");
+        }
+        if spec["otlp"].is_object() {
+            check_otlp(report, &path.child("otlp"), &spec["otlp"]);
+        }
+        if spec["syslog"].is_object() {
+            check_receiver(report, &path.child("syslog"), &spec["syslog"], &["tls", "tcp", "udp"]);
+        }
+        let excluded = path.child("excludeNamespaces");
+        for (index, namespace) in items(spec, "excludeNamespaces").iter().enumerate() {
+            report.name(&excluded.index(index), namespace, names::dns_label);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        let otlp = string("OTLP", "Who gets logs and traces.");
+        vec![NAME, otlp, string("Syslog", "Who gets logs."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let endpoint = |receiver| table::text(object, &["spec", receiver, "endpoint"], "<none>");
+        vec![name(object), endpoint("otlp"), endpoint("syslog"), since_creation(object, now)]
+    }
+}
+
+fn check_otlp(report: &mut Report, path: &Path<'_>, otlp: &Value) {
+    check_receiver(report, path, otlp, &["https", "http"]);
+    if otlp["logs"] == false && otlp["traces"].is_null() {
+        report.required(path, "logs or traces");
+    }
+    let rate = otlp["traces"]["samplingRatePerMillion"].as_i64();
+    if let Some(rate) = rate.filter(|rate| !(0..=1_000_000).contains(rate)) {
+        let traces = path.child("traces");
+        report.invalid(&traces.child("samplingRatePerMillion"), rate, "must be from 0 to 1000000");
+    }
+    let headers = path.child("headers");
+    for (name, value) in otlp["headers"].as_object().into_iter().flatten() {
+        let is_word = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let is_text = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
+        if name.is_empty() || !name.bytes().all(is_word) {
+            report.invalid(&headers, name.as_str(), "a name has letters, digits, '-' and '_'");
+        } else if OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+            report.forbidden(&headers.key(name), "is set by the sender");
+        } else if !value.as_str().unwrap_or_default().bytes().all(is_text) {
+            // It may be a secret, and is not quoted.
+            report.forbidden(&headers.key(name), "may only have printable ASCII");
+        }
+    }
+}
+
+/// The first of the `schemes` is the one with TLS.
+pub(super) fn check_receiver(
+    report: &mut Report,
+    path: &Path<'_>,
+    receiver: &Value,
+    schemes: &[&str],
+) {
+    let (endpoint, field) = (text(receiver, "endpoint"), path.child("endpoint"));
+    if endpoint.is_empty() {
+        report.required(&field, "");
+    } else if let Err(reason) = check_endpoint(endpoint, schemes) {
+        report.invalid(&field, endpoint, &reason);
+    }
+    let bundle = STANDARD.decode(text(receiver, "caBundle")).unwrap_or_default();
+    if bundle.is_empty() {
+        return;
+    }
+    if endpoint.split("://").next() == schemes.first().copied() {
+        check_authorities(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
+    } else {
+        report.forbidden(&path.child("caBundle"), "the endpoint is spoken to without TLS");
+    }
+}
+
+fn check_endpoint(endpoint: &str, schemes: &[&str]) -> Result<(), String> {
+    let found = endpoint.split_once("://").filter(|(scheme, _)| schemes.contains(scheme));
+    let (scheme, rest) = found.ok_or(format!("must begin with {}://", schemes.join(":// or ")))?;
+    if rest.contains(|letter: char| !letter.is_ascii_graphic() || "?#@\\".contains(letter)) {
+        return Err("may not have a user, a query, a fragment or spaces".to_owned());
+    }
+    let (authority, below) = rest.split_once('/').unwrap_or((rest, ""));
+    let named = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+    let (host, port) = named.map_or((authority, None), |(host, port)| (host, Some(port)));
+    let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_address = address.is_some_and(|it| it.parse::<std::net::Ipv6Addr>().is_ok());
+    if !is_address && !names::dns_subdomain(&host.to_ascii_lowercase()).is_empty() {
+        return Err("must name a host".to_owned());
+    }
+    if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port > 0)) {
+        return Err("its port must be from 1 to 65535".to_owned());
+    }
+    if !scheme.starts_with("http") && (port.is_none() || !below.is_empty()) {
+        return Err("must have a port, and no path".to_owned());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::kinds::podium::identity_provider::tests::refused;
+
+    #[test]
+    fn an_export_is_refused_by_the_field_that_is_wrong() {
+        let spec = json!({"otlp": {"endpoint": "http://a.b.svc:4318/otlp"}});
+        let refused = |place, value| refused("TelemetryExport", spec.clone(), place, value);
+        assert_eq!(refused("syslog.endpoint", json!("tls://[fd00::1]:6514")), [""; 0]);
+        for (place, value, field) in [
+            ("otlp.endpoint", json!("grpc://a:4317"), "otlp.endpoint"),
+            ("otlp.endpoint", json!("https://me:secret@a"), "otlp.endpoint"),
+            ("otlp.endpoint", json!("http://a:99999"), "otlp.endpoint"),
+            ("otlp.endpoint", json!("http://:1"), "otlp.endpoint"),
+            ("otlp.caBundle", json!("AAAA"), "otlp.caBundle"),
+            ("otlp.logs", json!(false), "otlp"),
+            ("otlp.headers", json!({"a b": "c"}), "otlp.headers"),
+            ("otlp.headers", json!({"Host": "c"}), "otlp.headers[Host]"),
+            ("otlp.headers", json!({"a": "b\r\nc: d"}), "otlp.headers[a]"),
+            ("otlp.traces.samplingRatePerMillion", json!(-1), "otlp.traces.samplingRatePerMillion"),
+            ("syslog", json!({}), "syslog.endpoint"),
+            ("syslog.endpoint", json!("udp://a"), "syslog.endpoint"),
+            ("excludeNamespaces", json!(["A"]), "excludeNamespaces[0]"),
+        ] {
+            assert_eq!(refused(place, value), [format!("spec.{field}")]);
+        }
+    }
+}

@@ -1,0 +1,353 @@
+use podium_api::Pipeline;
+use podium_api::pipeline::Config;
+use podium_api::seams::{SystemClock, SystemIds};
+use podium_bootstrap::{ListedMember, MemberList, Place};
+use podium_store::{
+    EphemeralStore, EventKind, HistoryLimits, MemberId, Mirror, Operation, Revision, StoreHandle,
+    Transaction, TransactionId,
+};
+use podium_types::kind::resources;
+use podium_types::{GroupResource, object};
+use serde_json::json;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::super::follow::follow;
+use super::super::{NodeCertifier, NodeService, Visitor, serve};
+use super::*;
+use crate::heartbeat::Board;
+use crate::trunk::{self, Purpose, Trunk};
+use crate::withdrawal::Progress;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+struct NoAuthority;
+
+impl NodeCertifier for NoAuthority {
+    fn certify_node(&self, _: &str, _: &[u8], _: &[u8]) -> Result<String, String> {
+        Err("none is asked for here".to_owned())
+    }
+}
+
+/// A voter with a store, and the way to it, which can be cut.
+struct Voter {
+    store: EphemeralStore,
+    desk: NodeService,
+    members: watch::Sender<MemberList>,
+    sessions: Mutex<Option<JoinSet<()>>>,
+    transactions: AtomicU64,
+}
+
+impl Voter {
+    fn new() -> Arc<Self> {
+        let store = EphemeralStore::default();
+        let clock = Arc::new(SystemClock::default());
+        let pipeline =
+            Pipeline::new(Arc::new(store.clone()), clock, Arc::new(SystemIds), Config::default());
+        let sessions = Mutex::new(Some(JoinSet::new()));
+        let members = watch::Sender::new(members(1, &[1]));
+        let transactions = AtomicU64::new(0);
+        let desk = NodeService::start(pipeline, members.subscribe(), Arc::new(NoAuthority));
+        let voter = Arc::new(Self { store, desk, members, sessions, transactions });
+        voter.put(
+            resources::NAMESPACES,
+            "default",
+            json!({"kind": "Namespace", "apiVersion": "v1"}),
+        );
+        voter
+    }
+
+    fn put(&self, resource: GroupResource, name: &str, mut object: Value) {
+        let key = key(resource, name);
+        object["metadata"] =
+            json!({"name": name, "namespace": key.namespace, "uid": format!("uid of {name}")});
+        let value = object.to_string().into_bytes().into();
+        let operations = vec![Operation::Put { key: key.storage_key().into(), value }];
+        let id = TransactionId(u128::from(self.transactions.fetch_add(1, Ordering::Relaxed)));
+        let transaction = Transaction { id, guards: Vec::new(), operations };
+        futures::executor::block_on(self.store.transact(transaction)).expect("committed");
+    }
+
+    fn put_pod(&self, name: &str, node: &str, secret: &str) {
+        let spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "i"}],
+            "volumes": [{"name": "v", "secret": {"secretName": secret}}]});
+        let pod = json!({"kind": "Pod", "apiVersion": "v1", "spec": spec, "status": {"phase": "Pending"}});
+        self.put(resources::PODS, name, pod);
+    }
+
+    /// Breaks all sessions; there are no new ones until [`Voter::mend`].
+    fn cut(&self) {
+        self.sessions.lock().expect("it").take();
+    }
+
+    fn mend(&self) {
+        *self.sessions.lock().expect("it") = Some(JoinSet::new());
+    }
+}
+
+/// These vote, each with its number for a key, and nine gets the log without a vote.
+fn members(index: u64, voters: &[u8]) -> MemberList {
+    let at = Place { term: 1, index };
+    let member = |key: u8| (u64::from(key), ListedMember { key: vec![key], votes: key != 9 });
+    MemberList { at, members: voters.iter().copied().chain([9]).map(member).collect() }
+}
+
+fn key(resource: GroupResource, name: &str) -> ObjectKey {
+    let namespaced = resource != resources::NODES && resource != resources::NAMESPACES;
+    ObjectKey::new(resource, if namespaced { "default" } else { "" }, name)
+}
+
+struct Way(Arc<Voter>);
+
+impl Dial for Way {
+    fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
+        Box::pin(async {
+            let mut sessions = self.0.sessions.lock().expect("it");
+            let sessions = sessions.as_mut().ok_or("the cable is cut")?;
+            let (here, there) = tokio::io::duplex(4096);
+            let desk = self.0.desk.clone();
+            let visitor = Visitor { node: "n1".to_owned(), key: vec![1], address: None };
+            sessions.spawn(async move { drop(serve(there, &desk, &visitor).await) });
+            Ok(Box::new(here) as Box<dyn Session>)
+        })
+    }
+}
+
+fn remote(voter: &Arc<Voter>) -> Remote {
+    Remote::new(Arc::new(Way(Arc::clone(voter))))
+}
+
+#[tokio::test]
+async fn a_node_reads_and_writes_what_is_its_own() {
+    let voter = Voter::new();
+    voter.put_pod("mine", "n1", "secret");
+    let remote = remote(&voter);
+    let mut pod = remote.get(&key(resources::PODS, "mine")).await.expect("read").expect("there");
+    pod["status"]["phase"] = json!("Running");
+    let step = Step::Update {
+        key: key(resources::PODS, "mine"),
+        subresource: Some("status"),
+        object: pod.clone(),
+    };
+    let revision = remote.call(step.clone()).await.expect("written");
+    assert_eq!(revision, voter.store.local().revision().0);
+    let again = remote.call(step).await.expect_err("it carries an old revision");
+    assert!(again.is("Conflict"), "{again:?}");
+    let pod = remote.get(&key(resources::PODS, "mine")).await.expect("read").expect("there");
+    assert_eq!(pod["status"]["phase"], "Running");
+    assert_eq!(remote.get(&key(resources::PODS, "none")).await, Ok(None));
+}
+
+#[tokio::test]
+async fn a_node_is_refused_what_is_not_its_own() {
+    let voter = Voter::new();
+    voter.put_pod("mine", "n1", "seen");
+    voter.put_pod("other", "n2", "unseen");
+    for secret in ["seen", "unseen"] {
+        voter.put(resources::SECRETS, secret, json!({"kind": "Secret", "apiVersion": "v1"}));
+    }
+    voter.put(resources::NODES, "n2", json!({"kind": "Node", "apiVersion": "v1"}));
+    let remote = remote(&voter);
+    assert!(remote.get(&key(resources::SECRETS, "seen")).await.expect("allowed").is_some());
+    let refused = remote.get(&key(resources::SECRETS, "unseen")).await.expect_err("refused");
+    assert_eq!(refused.code, 403, "{refused:?}");
+    let object = remote.get(&key(resources::NODES, "n2")).await.expect("read").expect("there");
+    let key = key(resources::NODES, "n2");
+    let step = Step::Update { key, subresource: Some("status"), object };
+    assert_eq!(remote.call(step).await.expect_err("refused").code, 403);
+    let bind = Step::Bind { pods: Vec::new() };
+    assert_eq!(remote.call(bind).await.expect_err("no call of nodes").code, 400);
+}
+
+#[tokio::test]
+async fn a_call_after_a_cut_finds_the_voter_again() {
+    let voter = Voter::new();
+    voter.put_pod("mine", "n1", "secret");
+    let remote = remote(&voter);
+    let key = key(resources::PODS, "mine");
+    assert!(remote.get(&key).await.expect("read").is_some());
+    voter.cut();
+    assert_eq!(remote.get(&key).await.expect_err("nobody is there").code, 503);
+    voter.mend();
+    assert!(remote.get(&key).await.expect("read").is_some());
+}
+
+#[tokio::test]
+async fn a_mirror_follows_its_share_over_cuts_without_a_gap() {
+    let voter = Voter::new();
+    voter.put(resources::SECRETS, "secret", json!({"kind": "Secret", "apiVersion": "v1"}));
+    voter.put_pod("a", "n1", "secret");
+    voter.put_pod("b", "n2", "none");
+    let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+    let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
+    let following = tokio::spawn(follow(Arc::new(Way(Arc::clone(&voter))), mirror.clone(), drop));
+    let seen = async |watch: &mut podium_store::Watch, count: usize| {
+        let mut names = Vec::new();
+        for _ in 0..count {
+            let event = timeout(LIMIT, watch.next()).await.expect("in time").expect("an event");
+            let key = ObjectKey::parse(&event.key).expect("a key");
+            names.push((event.kind == EventKind::Put, key.name));
+        }
+        names.sort();
+        names
+    };
+    let put = |name: &str| (true, name.to_owned());
+    assert_eq!(seen(&mut watch, 3).await, [put("a"), put("default"), put("secret")]);
+    voter.put_pod("c", "n1", "secret");
+    assert_eq!(seen(&mut watch, 1).await, [put("c")]);
+    voter.cut();
+    voter.put_pod("a", "n2", "secret");
+    voter.put_pod("d", "n1", "secret");
+    voter.mend();
+    assert_eq!(seen(&mut watch, 2).await, [(false, "a".to_owned()), put("d")]);
+    assert_eq!(mirror.local().revision(), voter.store.local().revision());
+    following.abort();
+}
+
+#[tokio::test]
+async fn an_object_larger_than_a_part_arrives() {
+    let voter = Voter::new();
+    let data = "x".repeat(1024 * 1024);
+    let secret = json!({"kind": "Secret", "apiVersion": "v1", "data": {"k": data}});
+    voter.put(resources::SECRETS, "large", secret.clone());
+    voter.put(resources::SECRETS, "larger", secret);
+    voter.put_pod("a", "n1", "large");
+    voter.put_pod("b", "n1", "larger");
+    let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+    let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
+    let following = tokio::spawn(follow(Arc::new(Way(Arc::clone(&voter))), mirror.clone(), drop));
+    timeout(LIMIT, watch.next()).await.expect("in time").expect("an event");
+    let records = mirror.local();
+    for name in ["large", "larger"] {
+        let record = records.get(&key(resources::SECRETS, name).storage_key()).expect("there");
+        let secret: Value = serde_json::from_slice(&record.value).expect("JSON");
+        assert_eq!(object::str_at(&secret, &["data", "k"]).map(str::len), Some(data.len()));
+    }
+    following.abort();
+}
+
+#[tokio::test]
+async fn a_node_hears_at_once_who_belongs_to_the_store_and_then_every_change() {
+    let voter = Voter::new();
+    let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+    let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let following =
+        follow(Arc::new(Way(Arc::clone(&voter))), mirror, move |list| drop(heard.send(list)));
+    let following = tokio::spawn(following);
+    let mut next = async || timeout(LIMIT, told.recv()).await.expect("in time").expect("it runs");
+    assert_eq!(next().await, members(1, &[1]));
+    voter.members.send_replace(members(2, &[2, 3]));
+    voter.put_pod("a", "n1", "secret");
+    let list = next().await;
+    assert_eq!((list.voters(), list.at.index), (vec![vec![2], vec![3]], 2));
+    following.abort();
+    let mut session = Way(Arc::clone(&voter)).dial().await.expect("a session");
+    let asked = super::super::members(&mut session);
+    assert_eq!(timeout(LIMIT, asked).await.expect("in time").expect("an answer"), list);
+}
+
+/// Lanes of a trunk to the voter.
+struct Lanes(Trunk);
+
+impl Lanes {
+    fn to(voter: &Voter) -> Arc<Self> {
+        let (here, there) = tokio::io::duplex(4096);
+        let desk = voter.desk.clone();
+        let progress = Progress::new("n0", watch::channel(Default::default()).1);
+        let board =
+            Board::new("n0", Default::default(), Arc::new(SystemClock::default()), progress);
+        let visitor = Visitor { node: "n1".to_owned(), key: vec![1], address: None };
+        tokio::spawn(async move { trunk::serve(there, &visitor, Some(&desk), &board).await });
+        Arc::new(Self(Trunk::start(here)))
+    }
+}
+
+impl Dial for Lanes {
+    fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
+        Box::pin(async { self.0.open(Purpose::Calls) })
+    }
+}
+
+#[tokio::test]
+async fn a_worker_on_a_trunk_holds_digests_and_one_of_the_version_before_the_whole() {
+    let voter = Voter::new();
+    let ready = json!([{"type": "Ready", "status": "True"}]);
+    let status = json!({"images": [{"names": ["web:1"]}], "conditions": ready});
+    for name in ["n1", "n2"] {
+        voter.put(resources::NODES, name, json!({"status": status}));
+    }
+    let service = |number: usize| json!({"spec": {"data": number.to_string().repeat(1000)}});
+    for number in 0..300 {
+        voter.put(resources::SERVICES, &number.to_string(), service(number));
+    }
+    let lanes = Lanes::to(&voter);
+    let ways: [Arc<dyn Dial>; 2] = [lanes.clone(), Arc::new(Way(Arc::clone(&voter)))];
+    for (way, is_told_whole) in ways.into_iter().zip([false, true]) {
+        let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+        let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
+        let following = tokio::spawn(follow(way, mirror.clone(), drop));
+        timeout(LIMIT, watch.next()).await.expect("in time").expect("the whole");
+        for number in 100..400 {
+            voter.put(resources::SERVICES, &number.to_string(), service(number + 1));
+        }
+        let state = voter.store.local();
+        while mirror.local().revision() < state.revision() {
+            timeout(LIMIT, watch.next()).await.expect("in time").expect("an event");
+        }
+        let (held, other) = (mirror.local(), key(resources::NODES, "n2").storage_key());
+        assert_eq!(held.len(), state.len());
+        for record in state.range("") {
+            let is_whole = held.get(&record.key) == Some(record);
+            assert_eq!(is_whole, is_told_whole || *record.key != *other, "{}", record.key);
+        }
+        following.abort();
+    }
+    assert_eq!(Remote::new(lanes).lenders("web:1").await, ["n2"]);
+}
+
+/// A voter whose part the test plays: it gets each call, and the way to answer it.
+struct Played(mpsc::UnboundedSender<oneshot::Sender<Answer>>);
+
+impl Dial for Played {
+    fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
+        let ((here, mut there), calls) = (tokio::io::duplex(1024), self.0.clone());
+        tokio::spawn(async move {
+            while frame::hear::<Ask>(&mut there, FRAME_BYTES, LIMIT).await.is_ok() {
+                let (answer, answered) = oneshot::channel();
+                calls.send(answer).expect("the test goes on");
+                frame::say(&mut there, &answered.await.expect("an answer"), LIMIT)
+                    .await
+                    .expect("said");
+            }
+        });
+        Box::pin(async { Ok(Box::new(here) as Box<dyn Session>) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_voter_is_busy_makes_one_call_at_a_time_until_none_waits() {
+    let (played, mut calls) = mpsc::unbounded_channel();
+    let (remote, key) = (Remote::new(Arc::new(Played(played))), ObjectKey::of_namespace("a"));
+    let three = || futures::future::try_join_all([0; 3].map(|_| remote.get(&key)));
+    let busy = || Answer::Refused { code: 429, reason: String::new(), message: BUSY.to_owned() };
+    // The clock is paused: it moves when nothing else does.
+    let mut answer_all = async |is_busy: bool| {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let waiting: Vec<_> = std::iter::from_fn(|| calls.try_recv().ok()).collect();
+        let answer = || if is_busy { busy() } else { Answer::Object(None) };
+        waiting.into_iter().filter_map(|call| call.send(answer()).ok()).count()
+    };
+    for (rounds, expected) in
+        [(&[true, false, false, false][..], &[3, 1, 1, 1][..]), (&[false], &[3])]
+    {
+        let voter = async {
+            for (is_busy, expected) in rounds.iter().zip(expected) {
+                assert_eq!(answer_all(*is_busy).await, *expected);
+            }
+        };
+        assert_eq!(tokio::join!(three(), voter).0.expect("answers").len(), 3);
+    }
+}

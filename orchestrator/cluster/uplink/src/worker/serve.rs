@@ -1,0 +1,217 @@
+//! The voter's side: a node's calls; its share of the state is [`super::tell`]'s.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_api::panics::COMPONENT;
+use podium_api::pipeline::{Input, ReadOptions};
+use podium_api::share::{self, Detail, FeedError, Feeds};
+use podium_api::{Pipeline, Status, User};
+use podium_bootstrap::MemberList;
+use podium_peer::frame::{self, FrameError};
+use podium_store::StoreError;
+use podium_types::ObjectKey;
+use podium_types::containment::contain_future;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::tell::tell;
+use super::turns::Turns;
+use super::wire::{Answer, Ask, BUSY, FRAME_BYTES, PATIENCE, known_part};
+use podium_api::calls;
+
+/// Calls of nodes that are under way at once: two commits of the store, so that users' writes wait for no more than that.
+const CALLS: usize = 128;
+/// A call that has waited so long for its turn is refused, before its node gives up and sends it once more.
+const CALL_WAIT: Duration = Duration::from_secs(10);
+/// Nodes that are told much at once: enough to fill a link while some of them wait for their windows.
+const TELLINGS: usize = 32;
+
+/// Why a session ended.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The node has gone, or says what is not understood.
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    /// No feed can begin.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// Its feed has ended.
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+}
+
+/// Gives nodes their certificates as clients of the API.
+pub trait NodeCertifier: Send + Sync {
+    /// In PEM, for the key of a request (PKCS#10, DER), to the node of this name, which has proven `key`.
+    ///
+    /// # Errors
+    /// Why there is none, for the node.
+    fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String>;
+}
+
+/// What a voter serves nodes from.
+#[derive(Clone)]
+pub struct NodeService {
+    /// Their share of the state, and their calls.
+    pub pipeline: Pipeline,
+    /// Whom they may trust, and whether they have a seat among them.
+    pub members: watch::Receiver<MemberList>,
+    /// Says to the API's servers who they are.
+    pub authority: Arc<dyn NodeCertifier>,
+    /// Those that follow.
+    pub feeds: Feeds,
+    calls: Turns,
+    pub(super) tellings: Turns,
+}
+
+impl NodeService {
+    /// Starts the reader of the feeds, which does nothing until a node follows.
+    #[must_use]
+    pub fn start(
+        pipeline: Pipeline,
+        members: watch::Receiver<MemberList>,
+        authority: Arc<dyn NodeCertifier>,
+    ) -> Self {
+        let feeds = Feeds::new(&pipeline);
+        tokio::spawn(feeds.clone().run(tokio::time::sleep));
+        let (calls, tellings) = (Turns::new(CALLS), Turns::new(TELLINGS));
+        Self { pipeline, members, authority, feeds, calls, tellings }
+    }
+}
+
+/// A node whose key has been checked.
+#[derive(Clone, Debug)]
+pub struct Visitor {
+    /// Its name.
+    pub node: String,
+    /// The public key.
+    pub key: Vec<u8>,
+    /// Where it speaks from.
+    pub address: Option<IpAddr>,
+}
+
+/// Serves to its end a session of a node that is a connection of its own, as all are of workers of the version before.
+pub async fn serve<S>(stream: S, desk: &NodeService, visitor: &Visitor) -> Result<(), ServeError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+{
+    serve_in(Detail::Whole, stream, desk, visitor).await
+}
+
+/// Serves one session of a node to its end.
+pub(crate) async fn serve_in(
+    detail: Detail,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+    desk: &NodeService,
+    visitor: &Visitor,
+) -> Result<(), ServeError> {
+    loop {
+        // No time limit: a node keeps sessions for its next call.
+        let ask = match frame::read(&mut stream, FRAME_BYTES).await {
+            Err(FrameError::Closed) => return Ok(()),
+            read => postcard::from_bytes(&read?).map_err(FrameError::from)?,
+        };
+        // The work is in boxes: tens of thousands of sessions are idle.
+        let answer = match ask {
+            Ask::Follow => return Box::pin(tell(stream, desk, &visitor.node, detail)).await,
+            Ask::Members => Answer::Members(desk.members.borrow().clone()),
+            ask => contain_future(COMPONENT, Box::pin(answer_in_turn(ask, desk, visitor)))
+                .await
+                .unwrap_or_else(|panic| refused(Status::panicked(&panic))),
+        };
+        frame::say(&mut stream, &answer, PATIENCE).await?;
+    }
+}
+
+async fn answer_in_turn(ask: Ask, desk: &NodeService, visitor: &Visitor) -> Answer {
+    match timeout(CALL_WAIT, desk.calls.next()).await {
+        Ok(turn) => turn.spend(Box::pin(answer(ask, desk, visitor))).await,
+        Err(_) => Answer::Refused {
+            code: 429,
+            reason: "TooManyRequests".to_owned(),
+            message: BUSY.to_owned(),
+        },
+    }
+}
+
+async fn answer(ask: Ask, desk: &NodeService, visitor: &Visitor) -> Answer {
+    let (pipeline, user) = (&desk.pipeline, User::node(&visitor.node, visitor.address));
+    match ask {
+        Ask::Get { key } => get(pipeline, &user, &key.into()).await,
+        Ask::Certify { request } => certify(&*desk.authority, visitor, &request),
+        Ask::Token { account, request } => {
+            give_token(pipeline, &user, &account.into(), &request).await
+        }
+        Ask::Lenders { image } => {
+            Answer::Names(share::lenders(&pipeline.store().local(), &visitor.node, &image))
+        }
+        call => make(pipeline, &user, call).await,
+    }
+}
+
+async fn get(pipeline: &Pipeline, user: &User, key: &ObjectKey) -> Answer {
+    let target = match pipeline.target(key) {
+        Ok(target) => target,
+        Err(status) => return refused(status),
+    };
+    match pipeline.get(user, &target, &ReadOptions::default()).await {
+        Ok(served) => Answer::Object(Some(served.brief_json())),
+        Err(status) if status.reason == "NotFound" => Answer::Object(None),
+        Err(status) => refused(status),
+    }
+}
+
+async fn give_token(
+    pipeline: &Pipeline,
+    user: &User,
+    account: &ObjectKey,
+    request: &[u8],
+) -> Answer {
+    let request = match serde_json::from_slice(request) {
+        Ok(request) => request,
+        Err(error) => return refused(Status::bad_request(format!("no TokenRequest: {error}"))),
+    };
+    match calls::token(pipeline, user, account, request).await {
+        Ok(answer) => Answer::Object(Some(answer.to_string().into())),
+        Err(status) => refused(status),
+    }
+}
+
+fn certify(authority: &dyn NodeCertifier, visitor: &Visitor, request: &[u8]) -> Answer {
+    let Visitor { node, key, .. } = visitor;
+    match authority.certify_node(node, key, request) {
+        Ok(certificate) => {
+            tracing::info!(%node, "a node has a new certificate");
+            Answer::Certified(certificate)
+        }
+        Err(reason) => refused(Status::bad_request(reason)),
+    }
+}
+
+async fn make(pipeline: &Pipeline, user: &User, call: Ask) -> Answer {
+    match revision_of(pipeline, user, call).await {
+        Ok(revision) => Answer::Done { revision },
+        Err(status) => refused(status),
+    }
+}
+
+async fn revision_of(pipeline: &Pipeline, user: &User, call: Ask) -> Result<u64, Status> {
+    match call {
+        // Most calls are statuses of pods. As bytes they are read once, by their schema; as a step, twice, and copied.
+        Ask::Update { key, subresource, object } => {
+            let part = known_part(subresource).map_err(Status::bad_request)?;
+            calls::update(pipeline, user, &key.into(), part, Input::Json(object)).await
+        }
+        call => {
+            let step = call.step().map_err(Status::bad_request)?;
+            calls::make(pipeline, user, step).await
+        }
+    }
+}
+
+fn refused(status: Status) -> Answer {
+    podium_api::client::Refusal::from(status).into()
+}

@@ -1,0 +1,308 @@
+//! What is said on a `podium-node/1` session.
+//!
+//! Postcard in frames. A session is either one [`Ask::Follow`], answered by [`News`] for ever, or calls and other questions, one after
+//! the other, each with its [`Answer`]. Objects are JSON.
+
+#![allow(
+    missing_docs,
+    reason = "calls and their fields are those of `Step`, records those of the store"
+)]
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+pub(super) use podium_api::share::PATIENCE;
+use podium_bootstrap::MemberList;
+use podium_store::{MirrorChange, MirrorNews, Record, Revision};
+use podium_types::{GroupResource, ObjectKey};
+use podium_types::{Propagation, Step};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use podium_api::client::Refusal;
+
+/// The largest value of the store (1.5 MiB) and what belongs to it; a share comes in parts of this size at most.
+pub const FRAME_BYTES: usize = 4 * 1024 * 1024;
+
+/// The message of a refusal by a voter that has had no time for a call. Nodes know it by these words.
+pub(super) const BUSY: &str = "this voter is busy with earlier calls of nodes";
+
+/// From the node. The order of variants and fields is the format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ask {
+    /// Send the node's share, and what becomes of it.
+    Follow,
+    Get {
+        key: Key,
+    },
+    Create {
+        group: String,
+        resource: String,
+        object: Vec<u8>,
+    },
+    Update {
+        key: Key,
+        subresource: Option<String>,
+        object: Bytes,
+    },
+    Patch {
+        key: Key,
+        subresource: Option<String>,
+        patch: Vec<u8>,
+    },
+    Delete {
+        key: Key,
+        uid: String,
+        grace_seconds: Option<i64>,
+    },
+    /// A certificate for the node as a client of the API.
+    Certify {
+        /// PKCS#10, DER.
+        request: Vec<u8>,
+    },
+    /// Who belongs to the store; asked by one that does, and may not have heard that it does no more.
+    Members,
+    /// A token of a ServiceAccount, for a pod of the node.
+    Token {
+        account: Key,
+        /// A TokenRequest; the answer is one, too.
+        request: Vec<u8>,
+    },
+    /// Which nodes may lend an image of containers.
+    Lenders {
+        image: String,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Key {
+    group: String,
+    resource: String,
+    namespace: String,
+    name: String,
+}
+
+/// To a call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Answer {
+    Object(Option<Bytes>),
+    Done {
+        revision: u64,
+    },
+    Refused {
+        code: u16,
+        reason: String,
+        message: String,
+    },
+    /// The certificate, in PEM.
+    Certified(String),
+    Members(MemberList),
+    Names(Vec<String>),
+}
+
+/// To [`Ask::Follow`]: parts of the share, then that it is whole, then changes; and who belongs to the store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum News {
+    Part(Vec<Put>),
+    Whole {
+        revision: u64,
+    },
+    /// All changes up to a revision; none if only time has passed.
+    Changes {
+        revision: u64,
+        changes: Vec<Change>,
+    },
+    /// Said first, and whenever it changes.
+    Members(MemberList),
+    /// Changes that count with the next [`News::Whole`] or [`News::Changes`], and come before its own. This and what follows is said
+    /// only on a trunk.
+    More(Vec<Change>),
+    /// The same in postcard, deflated.
+    Packed(Bytes),
+    /// From now on a voter without news is silent for so long.
+    Pause {
+        seconds: u16,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Put {
+    pub key: Arc<str>,
+    pub value: Bytes,
+    create_revision: u64,
+    mod_revision: u64,
+    version: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    Put(Put),
+    Delete(Arc<str>),
+}
+
+impl From<MirrorNews> for News {
+    fn from(news: MirrorNews) -> Self {
+        match news {
+            MirrorNews::Part(records) => Self::Part(records.iter().map(Put::from).collect()),
+            MirrorNews::Whole(revision) => Self::Whole { revision: revision.0 },
+            MirrorNews::Changes { revision, changes } => {
+                let changes = changes.iter().map(Change::from).collect();
+                Self::Changes { revision: revision.0, changes }
+            }
+        }
+    }
+}
+
+impl Change {
+    /// Of its key and its value.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Put(put) => put.key.len() + put.value.len(),
+            Self::Delete(key) => key.len(),
+        }
+    }
+}
+
+impl From<&ObjectKey> for Key {
+    fn from(key: &ObjectKey) -> Self {
+        Self {
+            group: key.resource.group.to_string(),
+            resource: key.resource.resource.to_string(),
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+        }
+    }
+}
+
+impl From<Key> for ObjectKey {
+    fn from(key: Key) -> Self {
+        let resource = GroupResource { group: key.group.into(), resource: key.resource.into() };
+        Self::new(resource, key.namespace, key.name)
+    }
+}
+
+impl From<&Record> for Put {
+    fn from(record: &Record) -> Self {
+        Self {
+            key: Arc::clone(&record.key),
+            value: record.value.clone(),
+            create_revision: record.create_revision.0,
+            mod_revision: record.mod_revision.0,
+            version: record.version,
+        }
+    }
+}
+
+impl From<Put> for Record {
+    fn from(put: Put) -> Self {
+        Self {
+            key: put.key,
+            value: put.value,
+            create_revision: Revision(put.create_revision),
+            mod_revision: Revision(put.mod_revision),
+            version: put.version,
+        }
+    }
+}
+
+impl From<&MirrorChange> for Change {
+    fn from(change: &MirrorChange) -> Self {
+        match change {
+            MirrorChange::Put(record) => Self::Put((&**record).into()),
+            MirrorChange::Delete(key) => Self::Delete(Arc::clone(key)),
+        }
+    }
+}
+
+impl From<Change> for MirrorChange {
+    fn from(change: Change) -> Self {
+        match change {
+            Change::Put(put) => Self::Put(Arc::new(put.into())),
+            Change::Delete(key) => Self::Delete(key),
+        }
+    }
+}
+
+impl From<Refusal> for Answer {
+    fn from(refusal: Refusal) -> Self {
+        let Refusal { code, reason, message } = refusal;
+        Self::Refused { code, reason, message }
+    }
+}
+
+impl Ask {
+    /// The call; `None` for a step that nodes do not make.
+    #[must_use]
+    pub fn call(step: Step) -> Option<Self> {
+        let json = |object: Value| object.to_string().into_bytes();
+        let part = |subresource: Option<&'static str>| subresource.map(str::to_owned);
+        Some(match step {
+            Step::Create { resource, object } => Self::Create {
+                group: resource.group.to_string(),
+                resource: resource.resource.to_string(),
+                object: json(object),
+            },
+            Step::Update { key, subresource, object } => Self::Update {
+                key: (&key).into(),
+                subresource: part(subresource),
+                object: json(object).into(),
+            },
+            Step::Patch { key, subresource, patch } => Self::Patch {
+                key: (&key).into(),
+                subresource: part(subresource),
+                patch: json(patch),
+            },
+            Step::Delete { key, uid, grace_seconds, propagation: Propagation::Background } => {
+                Self::Delete { key: (&key).into(), uid, grace_seconds }
+            }
+            Step::Delete { .. } | Step::Evict { .. } | Step::Bind { .. } => return None,
+        })
+    }
+
+    /// The step that is asked for; for what is no call, or no JSON, an error that says so.
+    pub fn step(self) -> Result<Step, String> {
+        let json = |bytes: &[u8]| -> Result<Value, String> {
+            serde_json::from_slice(bytes).map_err(|error| format!("the object is no JSON: {error}"))
+        };
+        Ok(match self {
+            Self::Create { group, resource, object } => Step::Create {
+                resource: GroupResource { group: group.into(), resource: resource.into() },
+                object: json(&object)?,
+            },
+            Self::Update { key, subresource, object } => Step::Update {
+                key: key.into(),
+                subresource: known_part(subresource)?,
+                object: json(&object)?,
+            },
+            Self::Patch { key, subresource, patch } => Step::Patch {
+                key: key.into(),
+                subresource: known_part(subresource)?,
+                patch: json(&patch)?,
+            },
+            Self::Delete { key, uid, grace_seconds } => Step::Delete {
+                key: key.into(),
+                uid,
+                grace_seconds,
+                propagation: Propagation::Background,
+            },
+            Self::Follow
+            | Self::Get { .. }
+            | Self::Certify { .. }
+            | Self::Members
+            | Self::Lenders { .. }
+            | Self::Token { .. } => return Err("this is no call".to_owned()),
+        })
+    }
+}
+
+/// Nodes write objects and their status.
+pub(super) fn known_part(part: Option<String>) -> Result<Option<&'static str>, String> {
+    match part.as_deref() {
+        None => Ok(None),
+        Some("status") => Ok(Some("status")),
+        Some(other) => Err(format!("nodes do not write the subresource {other}")),
+    }
+}
+
+#[cfg(test)]
+mod tests;

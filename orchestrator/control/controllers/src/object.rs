@@ -1,0 +1,433 @@
+//! One object as controllers see it: its metadata, and a typed view where a controller looks inside.
+//!
+//! Objects are shared: cloning one is a reference count. Of what there are hundreds of thousands of ([`Pod`]s and [`Event`]s),
+//! only what controllers decide by is read and kept; small kinds are kept whole, as the API has them; of kinds that nothing here
+//! looks into (custom resources) only the metadata is.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use podium_network_policy::roster::PodRoster;
+use podium_types::custom::standing::Outline;
+use podium_types::k8s::api::apps::v1::{
+    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
+};
+use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
+use podium_types::k8s::api::batch::v1::{CronJob, Job};
+use podium_types::k8s::api::certificates::v1::CertificateSigningRequest;
+use podium_types::k8s::api::coordination::v1::Lease;
+use podium_types::k8s::api::core::v1::{ConfigMap, Endpoints, Namespace, Node, Service};
+use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::k8s::api::flowcontrol::v1::FlowSchema;
+use podium_types::k8s::api::networking::v1::{IPAddress, NetworkPolicy, ServiceCIDR};
+use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
+use podium_types::k8s::api::rbac::v1::ClusterRole;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use podium_types::k8s::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use podium_types::kind::resources;
+use podium_types::kinds;
+use podium_types::kinds::core::replication_controller::as_replica_set;
+use podium_types::kinds::podium::address_pool::AddressPool;
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::kinds::podium::announcement::Announcement;
+use podium_types::kinds::podium::bgp_peer::BgpPeer;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
+use podium_types::{
+    ClusterUpgrade, GroupResource, Machine, Notice, ObjectKey, Propagation, Regarding, Severity,
+    Step,
+};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::pod::Pod;
+use crate::storage;
+use crate::world::Shared;
+
+mod event;
+mod metadata;
+mod values;
+
+pub use event::Event;
+pub(crate) use metadata::Text as MetadataText;
+pub use metadata::{Metadata, OwnerReference};
+pub use values::Values;
+
+/// Name of the ConfigMap that carries the cluster's CA into each namespace; the only one that is kept whole.
+pub const ROOT_CA: &str = "kube-root-ca.crt";
+
+/// What an object says that it is.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Bare {
+    /// `group/version`.
+    pub api_version: String,
+    /// The kind.
+    pub kind: String,
+}
+
+/// A ReplicationController, as the ReplicaSet that says the same.
+#[derive(Debug)]
+pub struct ReplicationController(pub ReplicaSet);
+
+impl ReplicationController {
+    fn decode(json: &[u8]) -> Result<View, serde_json::Error> {
+        let set = read(&serde_json::to_vec(&as_replica_set(&read(json)?))?)?;
+        Ok(View::ReplicationController(Arc::new(Self(set))))
+    }
+}
+
+/// What is kept of an object beside its metadata.
+#[derive(Debug, Clone)]
+#[allow(
+    missing_docs,
+    reason = "each variant holds the kind of that name; the last ones have words"
+)]
+pub enum View {
+    APIService(Arc<APIService>),
+    Namespace(Arc<Namespace>),
+    Node(Arc<Node>),
+    Pod(Arc<Pod>),
+    Service(Arc<Service>),
+    EndpointSlice(Arc<EndpointSlice>),
+    Endpoints(Arc<Endpoints>),
+    IPAddress(Arc<IPAddress>),
+    ServiceCIDR(Arc<ServiceCIDR>),
+    NetworkPolicy(Arc<NetworkPolicy>),
+    PodRoster(Arc<PodRoster>),
+    Deployment(Arc<Deployment>),
+    ReplicaSet(Arc<ReplicaSet>),
+    ReplicationController(Arc<ReplicationController>),
+    StatefulSet(Arc<StatefulSet>),
+    DaemonSet(Arc<DaemonSet>),
+    ControllerRevision(Arc<ControllerRevision>),
+    Job(Arc<Job>),
+    CronJob(Arc<CronJob>),
+    HorizontalPodAutoscaler(Arc<HorizontalPodAutoscaler>),
+    ConfigMap(Arc<ConfigMap>),
+    PodDisruptionBudget(Arc<PodDisruptionBudget>),
+    Event(Arc<Event>),
+    Lease(Arc<Lease>),
+    CertificateSigningRequest(Arc<CertificateSigningRequest>),
+    ClusterRole(Arc<ClusterRole>),
+    FlowSchema(Arc<FlowSchema>),
+    SchedulerProfile(Arc<SchedulerProfile>),
+    Machine(Arc<Machine>),
+    ClusterUpgrade(Arc<ClusterUpgrade>),
+    AddressPool(Arc<AddressPool>),
+    Announcement(Arc<Announcement>),
+    BgpPeer(Arc<BgpPeer>),
+    Claim(Arc<storage::Claim>),
+    Volume(Arc<storage::Volume>),
+    Class(Arc<storage::Class>),
+    Attachment(Arc<storage::Attachment>),
+    Driver(Arc<storage::Driver>),
+    NodeDrivers(Arc<storage::NodeDrivers>),
+    Capacity(Arc<storage::Capacity>),
+    Allotment(Arc<Allotment>),
+    ReplicatedVolume(Arc<ReplicatedVolume>),
+    /// One of the custom kinds of [`crate::snapshot`].
+    Snapshotting(Arc<serde_json::Value>),
+    /// A CustomResourceDefinition.
+    Outline(Arc<Outline>),
+    /// A Secret or any other ConfigMap.
+    Values(Arc<Values>),
+    /// Any other kind, and objects that do not have the shape of their kind.
+    Bare(Arc<Bare>),
+}
+
+impl View {
+    /// By what a workload selects its pods.
+    pub(crate) fn selector(&self) -> Option<&LabelSelector> {
+        match self {
+            Self::Deployment(deployment) => Some(&deployment.spec.selector),
+            Self::StatefulSet(set) => Some(&set.spec.selector),
+            Self::DaemonSet(set) => Some(&set.spec.selector),
+            Self::Job(job) => job.spec.as_ref()?.selector.as_ref(),
+            _ => Some(&self.replica_set()?.spec.selector),
+        }
+    }
+
+    /// How many pods a workload wants that can be scaled.
+    pub(crate) fn replicas(&self) -> Option<i32> {
+        match self {
+            Self::Deployment(deployment) => deployment.spec.replicas,
+            Self::StatefulSet(set) => set.spec.replicas,
+            _ => self.replica_set()?.spec.replicas,
+        }
+    }
+
+    /// Those of a ConfigMap or a Secret.
+    pub(crate) fn values(&self) -> Option<&Values> {
+        if let Self::Values(values) = self { Some(values) } else { None }
+    }
+
+    /// A ReplicaSet, or its forerunner.
+    pub(crate) fn replica_set(&self) -> Option<&ReplicaSet> {
+        match self {
+            Self::ReplicaSet(set) => Some(set),
+            Self::ReplicationController(controller) => Some(&controller.0),
+            _ => None,
+        }
+    }
+}
+
+/// A kind that controllers look into.
+pub trait Typed: Sized {
+    /// Its resource.
+    const RESOURCE: GroupResource;
+    /// What references call it.
+    const KIND: &'static str;
+    /// The object, if a view holds this kind.
+    fn of(view: &View) -> Option<&Arc<Self>>;
+}
+
+macro_rules! typed {
+    ($($kind:ident => $resource:expr),* $(,)?) => {
+        $(impl Typed for $kind {
+            const RESOURCE: GroupResource = $resource;
+            const KIND: &'static str = stringify!($kind);
+            fn of(view: &View) -> Option<&Arc<Self>> {
+                if let View::$kind(object) = view { Some(object) } else { None }
+            }
+        })*
+    };
+}
+
+impl Typed for Outline {
+    const RESOURCE: GroupResource = resources::CUSTOM_RESOURCE_DEFINITIONS;
+    const KIND: &'static str = "CustomResourceDefinition";
+    fn of(view: &View) -> Option<&Arc<Self>> {
+        if let View::Outline(outline) = view { Some(outline) } else { None }
+    }
+}
+
+macro_rules! whole {
+    ($($kind:ident),* $(,)?) => {
+        /// Reads an object of a kind that is kept whole; `None` for other kinds.
+        fn read_whole(key: &ObjectKey, revision: u64, json: &[u8]) -> Option<Result<View, serde_json::Error>> {
+            $(if key.resource == $kind::RESOURCE {
+                return Some(read::<$kind>(json).map(|mut object| {
+                    object.metadata.resource_version = Some(revision.to_string());
+                    View::$kind(Arc::new(object))
+                }));
+            })*
+            None
+        }
+    };
+}
+
+typed! {
+    APIService => resources::API_SERVICES,
+    Namespace => resources::NAMESPACES,
+    Node => resources::NODES,
+    Pod => resources::PODS,
+    Service => resources::SERVICES,
+    EndpointSlice => resources::ENDPOINT_SLICES,
+    Endpoints => resources::ENDPOINTS,
+    IPAddress => resources::IP_ADDRESSES,
+    ServiceCIDR => resources::SERVICE_CIDRS,
+    NetworkPolicy => resources::NETWORK_POLICIES,
+    PodRoster => resources::POD_ROSTERS,
+    Deployment => resources::DEPLOYMENTS,
+    ReplicaSet => resources::REPLICA_SETS,
+    ReplicationController => resources::REPLICATION_CONTROLLERS,
+    StatefulSet => resources::STATEFUL_SETS,
+    DaemonSet => resources::DAEMON_SETS,
+    ControllerRevision => resources::CONTROLLER_REVISIONS,
+    Job => resources::JOBS,
+    CronJob => resources::CRON_JOBS,
+    HorizontalPodAutoscaler => resources::HORIZONTAL_POD_AUTOSCALERS,
+    ConfigMap => resources::CONFIG_MAPS,
+    PodDisruptionBudget => resources::POD_DISRUPTION_BUDGETS,
+    Event => resources::EVENTS,
+    Lease => resources::LEASES,
+    CertificateSigningRequest => resources::CERTIFICATE_SIGNING_REQUESTS,
+    ClusterRole => resources::CLUSTER_ROLES,
+    FlowSchema => resources::FLOW_SCHEMAS,
+    SchedulerProfile => resources::SCHEDULER_PROFILES,
+    Machine => resources::MACHINES,
+    Allotment => resources::ALLOTMENTS,
+    ReplicatedVolume => resources::REPLICATED_VOLUMES,
+    ClusterUpgrade => resources::CLUSTER_UPGRADES,
+    AddressPool => resources::ADDRESS_POOLS,
+    Announcement => resources::ANNOUNCEMENTS,
+    BgpPeer => resources::BGP_PEERS,
+}
+
+whole! {
+    NetworkPolicy, PodRoster,
+    APIService, AddressPool, Announcement, BgpPeer,
+    Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
+    Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,
+    HorizontalPodAutoscaler, FlowSchema, SchedulerProfile, Allotment, ReplicatedVolume,
+}
+
+fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
+    serde_json::from_slice(json)
+}
+
+/// One object at one revision.
+#[derive(Debug, Clone)]
+pub struct Object {
+    /// Where it is.
+    pub key: Arc<ObjectKey>,
+    /// The revision that wrote it: its resourceVersion.
+    pub revision: u64,
+    /// Who it is, and whose.
+    pub metadata: Arc<Metadata>,
+    /// What it is.
+    pub view: View,
+    /// Why its contents could not be read as its kind, if so. Typed controllers do not see such an object; the collector
+    /// and namespace deletion do.
+    pub defect: Option<Arc<str>>,
+}
+
+/// What every object begins with.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Head {
+    api_version: String,
+    kind: String,
+    metadata: MetadataText,
+}
+
+impl Object {
+    /// Reads an object as it is stored. Never fails: an object that does not fit its kind becomes [`View::Bare`].
+    pub(crate) fn decode(
+        key: &Arc<ObjectKey>,
+        revision: u64,
+        json: &Bytes,
+        shared: &mut Shared,
+    ) -> Self {
+        let object = |metadata, view, defect: Option<serde_json::Error>| Self {
+            key: Arc::clone(key),
+            revision,
+            metadata,
+            view,
+            defect: defect.map(|error| error.to_string().into()),
+        };
+        let mut defect = None;
+        let view = if key.resource == Pod::RESOURCE {
+            match Pod::decode(key, revision, json, shared) {
+                Ok(pod) => {
+                    return object(Arc::clone(&pod.metadata), View::Pod(Arc::new(pod)), None);
+                }
+                Err(error) => Some(Err(error)),
+            }
+        } else if key.resource == Event::RESOURCE {
+            match Event::decode(json, shared) {
+                Ok((event, metadata)) => {
+                    return object(Arc::new(metadata), View::Event(Arc::new(event)), None);
+                }
+                Err(error) => Some(Err(error)),
+            }
+        } else if key.resource == ReplicationController::RESOURCE {
+            Some(ReplicationController::decode(json))
+        } else if crate::snapshot::is_kind(&key.resource) {
+            Some(read(json).map(|object| View::Snapshotting(Arc::new(object))))
+        } else if key.resource == Outline::RESOURCE {
+            Some(read(json).map(|outline| View::Outline(Arc::new(outline))))
+        } else if key.resource == resources::SECRETS
+            || (key.resource == ConfigMap::RESOURCE && key.name != ROOT_CA)
+        {
+            Some(Ok(View::Values(Arc::new(Values::new(json.clone())))))
+        } else {
+            storage::read(key, revision, json).or_else(|| read_whole(key, revision, json))
+        };
+        let view = view.and_then(|view| view.map_err(|error| defect = Some(error)).ok());
+        let head: Head = read(json).unwrap_or_else(|error| {
+            defect.get_or_insert(error);
+            Head::default()
+        });
+        let Head { api_version, kind, metadata } = head;
+        let view = view.unwrap_or_else(|| View::Bare(Arc::new(Bare { api_version, kind })));
+        object(Arc::new(Metadata::new(metadata, shared)), view, defect)
+    }
+
+    /// The object with only its metadata, after reading or indexing the rest has panicked.
+    pub(crate) fn opaque(
+        key: &Arc<ObjectKey>,
+        revision: u64,
+        json: &[u8],
+        shared: &mut Shared,
+    ) -> Self {
+        let Head { api_version, kind, metadata } = read(json).unwrap_or_default();
+        let metadata = Arc::new(Metadata::new(metadata, shared));
+        let view = View::Bare(Arc::new(Bare { api_version, kind }));
+        Self { key: Arc::clone(key), revision, metadata, view, defect: None }
+    }
+
+    /// Its uid; empty if it has none.
+    #[must_use]
+    pub fn uid(&self) -> &str {
+        &self.metadata.uid
+    }
+
+    /// Whether it has been deleted and only its finalizers or its grace period keep it.
+    #[must_use]
+    pub fn terminating(&self) -> bool {
+        self.metadata.terminating
+    }
+
+    /// `(apiVersion, kind)`.
+    #[must_use]
+    pub fn type_names(&self) -> (&str, &str) {
+        let known = kinds::stored(&self.key.resource).map(|resource| &resource.kind);
+        match (&self.view, known) {
+            (View::Bare(bare), _) if !bare.kind.is_empty() => (&bare.api_version, &bare.kind),
+            (View::Snapshotting(json), _) => {
+                let text = |field: &str| json[field].as_str().unwrap_or_default();
+                (text("apiVersion"), text("kind"))
+            }
+            (_, Some(kind)) => (kind.api_version(), &kind.name),
+            (_, None) => ("", ""),
+        }
+    }
+
+    /// The step that deletes it, and no other of its name.
+    #[must_use]
+    pub fn delete(&self, propagation: Propagation) -> Step {
+        let (key, uid) = ((*self.key).clone(), self.uid().to_owned());
+        Step::Delete { key, uid, grace_seconds: None, propagation }
+    }
+
+    /// The step that changes it by a merge patch, if nobody has since.
+    pub(crate) fn patch(
+        &self,
+        subresource: Option<&'static str>,
+        mut patch: serde_json::Value,
+    ) -> Step {
+        patch["metadata"]["uid"] = self.uid().into();
+        patch["metadata"]["resourceVersion"] = self.revision.to_string().into();
+        Step::Patch { key: (*self.key).clone(), subresource, patch }
+    }
+
+    /// The step that gives it one more finalizer.
+    pub(crate) fn add_finalizer(&self, finalizer: &str) -> Step {
+        let all: Vec<_> =
+            self.metadata.finalizers.iter().map(String::as_str).chain([finalizer]).collect();
+        self.patch(None, serde_json::json!({"metadata": {"finalizers": all}}))
+    }
+
+    /// Something that a component tells about this object.
+    #[must_use]
+    pub fn notice(
+        &self,
+        component: &'static str,
+        severity: Severity,
+        reason: &str,
+        message: String,
+    ) -> Notice {
+        let (api_version, kind) = self.type_names();
+        let regarding = Regarding {
+            key: (*self.key).clone(),
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+            uid: self.uid().to_owned(),
+            resource_version: self.revision.to_string(),
+            field_path: String::new(),
+        };
+        let reason = reason.to_owned();
+        Notice { regarding, severity, reason, message, action: "", component }
+    }
+}

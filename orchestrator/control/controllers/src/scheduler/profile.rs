@@ -1,0 +1,76 @@
+//! How the pods of one `schedulerName` are placed: as a SchedulerProfile of that name says, or as one of the two that are always there.
+
+use std::borrow::Cow;
+
+use podium_pod_lifecycle::resources::Needs;
+use podium_types::ObjectKey;
+use podium_types::kinds::podium::scheduler_profile::{
+    Extender, MOST_ALLOCATED, SchedulerProfile, Weights,
+};
+
+use super::extenders::Lane;
+use super::{NAME, PACKING};
+use crate::object::{Object, Typed};
+use crate::pod::Spec;
+use crate::world::World;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Profile<'a> {
+    /// Whether the fullest node is the best, and pods are spread only if they say so.
+    pub(super) packs: bool,
+    pub(super) weights: Weights,
+    extenders: &'a [Extender],
+    object: Option<&'a Object>,
+}
+
+impl<'a> Profile<'a> {
+    /// `None` if such pods are another scheduler's business.
+    pub(super) fn of(world: &'a World, spec: &Spec) -> Option<Self> {
+        Self::named(world, &spec.scheduler)
+    }
+
+    /// The same by their `schedulerName`, which may be empty.
+    pub(super) fn named(world: &'a World, name: &str) -> Option<Self> {
+        let name = if name.is_empty() { NAME } else { name };
+        let key = ObjectKey::new(SchedulerProfile::RESOURCE, "", name);
+        let Some((object, profile)) = world.whole::<SchedulerProfile>(&key) else {
+            let packs = name == PACKING;
+            return (packs || name == NAME).then(|| Self { packs, ..Self::default() });
+        };
+        let said = &profile.spec;
+        let packs = said.strategy == MOST_ALLOCATED;
+        Some(Self {
+            packs,
+            weights: said.weights,
+            extenders: &said.extenders,
+            object: Some(object),
+        })
+    }
+
+    /// Those that are asked about such a pod, each with its place among all.
+    pub(super) fn extenders(&self, spec: &Spec) -> impl Iterator<Item = (usize, &'a Extender)> {
+        self.extenders.iter().enumerate().filter(|(_, extender)| {
+            let managed = &extender.managed_resources;
+            managed.is_empty() || managed.iter().any(|it| spec.needs.requests.get(&it.name) > 0)
+        })
+    }
+
+    /// Where such a pod waits for them; `None` if it needs none.
+    pub(super) fn lane(&self, spec: &Spec) -> Option<Lane> {
+        let object = self.object?;
+        let extenders: Vec<usize> = self.extenders(spec).map(|(place, _)| place).collect();
+        let profile = (object.metadata.uid.clone(), object.metadata.generation);
+        (!extenders.is_empty()).then_some(Lane { profile, extenders })
+    }
+
+    /// What a node must have free for such a pod, without what only extenders count.
+    pub(super) fn needs<'s>(&self, spec: &'s Spec) -> Cow<'s, Needs> {
+        let mut needs = Cow::Borrowed(&spec.needs);
+        let managed = self.extenders.iter().flat_map(|extender| &extender.managed_resources);
+        for resource in managed.filter(|it| it.ignored_by_scheduler) {
+            needs.to_mut().requests.set(&resource.name, 0);
+        }
+        needs
+    }
+}

@@ -1,0 +1,163 @@
+use podium_controllers::snapshot::{CLASSES, CONTENTS, SNAPSHOTS};
+use podium_types::kind::resources::{ALLOTMENTS, PERSISTENT_VOLUME_CLAIMS};
+use podium_types::{GroupResource, ObjectKey, Propagation, Step};
+use serde_json::{Value, json};
+
+use super::disks::{claim, obey, with_disks};
+use crate::assert_at_rest;
+use crate::support::cluster::Cluster;
+
+const DEFINITIONS: &str =
+    include_str!("../../../../api/server/src/shipped/snapshot.storage.k8s.io.json");
+
+/// With the bound claim `data`, and a default class of this policy.
+fn with_snapshots(policy: &str) -> (Cluster, ObjectKey) {
+    let mut cluster = with_disks();
+    with_kinds_of_snapshots(&mut cluster);
+    let metadata = json!({"name": "local", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
+    let class = json!({"kind": "VolumeSnapshotClass", "metadata": metadata, "driver": "local.podium.dev", "deletionPolicy": policy});
+    make(&mut cluster, CLASSES, class);
+    let data = claim(&mut cluster, "data", "now", &json!({}));
+    obey(&mut cluster);
+    (cluster, data)
+}
+
+pub(super) fn with_kinds_of_snapshots(cluster: &mut Cluster) {
+    let definitions = serde_json::from_str::<Vec<Value>>(DEFINITIONS).expect("JSON");
+    definitions.into_iter().for_each(|it| cluster.put(it));
+    cluster.settle();
+}
+
+pub(super) fn make(cluster: &mut Cluster, resource: GroupResource, mut object: Value) {
+    object["apiVersion"] = json!("snapshot.storage.k8s.io/v1");
+    cluster.call(Step::Create { resource, object }).expect("the API takes it");
+    cluster.settle();
+}
+
+fn snapshot(cluster: &mut Cluster, name: &str, source: &Value) -> ObjectKey {
+    let metadata = json!({"name": name, "namespace": "default"});
+    make(
+        cluster,
+        SNAPSHOTS,
+        json!({"kind": "VolumeSnapshot", "metadata": metadata, "spec": {"source": source}}),
+    );
+    ObjectKey::new(SNAPSHOTS, "default", name)
+}
+
+pub(super) fn of_data(cluster: &mut Cluster) -> ObjectKey {
+    snapshot(cluster, "monday", &json!({"persistentVolumeClaimName": "data"}))
+}
+
+pub(super) fn from_monday() -> Value {
+    json!({"dataSource": {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"}})
+}
+
+#[test]
+fn a_snapshot_keeps_its_claim_until_it_is_taken_and_stays_until_it_is_restored() {
+    let (mut cluster, data) = with_snapshots("Delete");
+    let monday = of_data(&mut cluster);
+    assert_eq!(cluster.status(&monday)["readyToUse"], false);
+    cluster.delete(&data, Propagation::Background);
+    cluster.settle();
+    assert_eq!(cluster.names(&PERSISTENT_VOLUME_CLAIMS), ["data"]);
+    obey(&mut cluster);
+    assert!(cluster.names(&PERSISTENT_VOLUME_CLAIMS).is_empty());
+    let status = cluster.status(&monday);
+    assert_eq!((&status["readyToUse"], &status["restoreSize"]), (&json!(true), &json!("1Gi")));
+
+    let restored = claim(&mut cluster, "restored", "local", &from_monday());
+    cluster.delete(&monday, Propagation::Background);
+    cluster.settle();
+    assert!(cluster.api.list(&ALLOTMENTS).iter().all(|(_, it)| it["spec"]["erase"] != true));
+    obey(&mut cluster);
+    assert_eq!(cluster.status(&restored)["phase"], "Bound");
+    assert!(cluster.names(&SNAPSHOTS).is_empty() && cluster.names(&CONTENTS).is_empty());
+    let [(_, left)] = cluster.api.list(&ALLOTMENTS).try_into().expect("one Allotment");
+    assert!(left["spec"]["nodeName"] == "n2" && left["spec"]["source"].is_string());
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_retained_snapshot_comes_back_by_a_content_that_names_it_and_for_nobody_else() {
+    let (mut cluster, _) = with_snapshots("Retain");
+    let monday = of_data(&mut cluster);
+    obey(&mut cluster);
+    cluster.delete(&monday, Propagation::Background);
+    obey(&mut cluster);
+    let [(key, content)] = cluster.api.list(&CONTENTS).try_into().expect("it is retained");
+    let thief = snapshot(&mut cluster, "monday", &json!({"volumeSnapshotContentName": key.name}));
+    assert_eq!(cluster.status(&thief)["readyToUse"], false);
+    cluster.delete(&key, Propagation::Background);
+    obey(&mut cluster);
+    assert_eq!((cluster.names(&CONTENTS).len(), cluster.names(&ALLOTMENTS).len()), (0, 2));
+
+    let again = snapshot(&mut cluster, "again", &json!({"volumeSnapshotContentName": "found"}));
+    let spec = json!({
+        "driver": "local.podium.dev", "deletionPolicy": "Delete", "source": {"snapshotHandle": content["status"]["snapshotHandle"]},
+        "volumeSnapshotRef": {"namespace": "default", "name": "again"},
+    });
+    make(
+        &mut cluster,
+        CONTENTS,
+        json!({"kind": "VolumeSnapshotContent", "metadata": {"name": "found"}, "spec": spec}),
+    );
+    let status = cluster.status(&again);
+    assert!(status["readyToUse"] == true && status["error"].is_null(), "{status}");
+    cluster.delete(&again, Propagation::Background);
+    obey(&mut cluster);
+    assert_eq!(cluster.names(&ALLOTMENTS).len(), 1);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn a_clone_keeps_the_bytes_of_its_source_and_is_no_smaller() {
+    let (mut cluster, data) = with_snapshots("Delete");
+    let mut spec = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
+    let clone = claim(&mut cluster, "clone", "local", &spec);
+    spec["resources"] = json!({"requests": {"storage": "100Mi"}});
+    claim(&mut cluster, "small", "local", &spec);
+    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("asks for less"));
+    cluster.delete(&data, Propagation::Background);
+    cluster.settle();
+    let all = cluster.api.list(&ALLOTMENTS);
+    assert!(all.len() == 2 && all.iter().all(|(_, it)| it["spec"]["erase"] != true));
+    obey(&mut cluster);
+    assert_eq!(cluster.status(&clone)["phase"], "Bound");
+    assert_eq!(cluster.names(&ALLOTMENTS).len(), 1);
+}
+
+#[test]
+fn the_driver_of_somebody_else_is_asked_by_a_content_and_has_the_last_word_on_it() {
+    let (mut cluster, _) = with_snapshots("Delete");
+    let parameters =
+        json!({"csi.storage.k8s.io/snapshotter-secret-name": "${volumesnapshot.namespace}-key"});
+    let metadata = json!({"name": "other", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
+    let class = json!({"kind": "VolumeSnapshotClass", "metadata": metadata, "driver": "csi.example.org", "deletionPolicy": "Delete", "parameters": parameters});
+    make(&mut cluster, CLASSES, class);
+    let monday = snapshot(&mut cluster, "monday", &json!({"persistentVolumeClaimName": "theirs"}));
+    assert_eq!(cluster.status(&monday)["error"]["message"], "the claim theirs is not there");
+    cluster.put(json!({
+        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "theirs"},
+        "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "csi": {"driver": "csi.example.org", "volumeHandle": "v1"}},
+    }));
+    claim(&mut cluster, "theirs", "", &json!({}));
+    let [(key, content)] = cluster.api.list(&CONTENTS).try_into().expect("one content");
+    assert_eq!(content["spec"]["source"], json!({"volumeHandle": "v1"}));
+    assert_eq!(
+        content["metadata"]["annotations"]["snapshot.storage.kubernetes.io/deletion-secret-name"],
+        "default-key"
+    );
+    let taken =
+        json!({"snapshotHandle": "s1", "readyToUse": true, "creationTime": 60_000_000_001_i64});
+    cluster.patch(&key, Some("status"), json!({"status": taken}));
+    cluster.settle();
+    assert_eq!(cluster.status(&monday)["creationTime"], "1970-01-01T00:01:00Z");
+
+    cluster.delete(&monday, Propagation::Background);
+    cluster.settle();
+    assert_eq!(cluster.names(&SNAPSHOTS), ["monday"]);
+    cluster.patch(&key, None, json!({"metadata": {"finalizers": null}}));
+    cluster.settle();
+    assert!(cluster.names(&SNAPSHOTS).is_empty() && cluster.names(&CONTENTS).is_empty());
+    assert_at_rest(&cluster);
+}

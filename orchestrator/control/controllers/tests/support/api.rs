@@ -1,0 +1,165 @@
+//! The API as it ships, over a store in memory. The store answers at once, so nothing here waits for anybody.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::executor::block_on;
+use podium_api::pipeline::{Config, ListOptions, ReadOptions};
+use podium_api::seams::Clock as _;
+use podium_api::{Pipeline, Status, User, calls, scaling};
+use podium_controllers::driver::CallResult;
+use podium_controllers::{ObjectEvent, World};
+use podium_store::{EphemeralStore, Revision, StoreHandle as _, Watch, WatchEvent};
+use podium_types::k8s::Resource;
+use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
+use podium_types::step::Binding;
+use podium_types::{GroupResource, Now, ObjectKey, Step, object};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::seams::{TestClock, TestIds};
+
+/// Where objects of the API are in the store.
+const ROOT: &str = "/registry/";
+
+/// The pipeline, and what has come of its writes.
+pub struct Api {
+    pipeline: Pipeline,
+    clock: Arc<TestClock>,
+    watch: Watch,
+    /// All objects as they are now, typed and indexed.
+    world: World,
+    /// Events that have not been taken yet.
+    events: Vec<ObjectEvent>,
+}
+
+impl Default for Api {
+    fn default() -> Self {
+        let store = EphemeralStore::default();
+        let watch = store.watch(ROOT, Revision(0)).expect("a store that has forgotten nothing");
+        let clock = Arc::new(TestClock::default());
+        let ids = Arc::new(TestIds::default());
+        let pipeline = Pipeline::new(Arc::new(store), clock.clone(), ids, Config::default());
+        Self { pipeline, clock, watch, world: World::new(), events: Vec::new() }
+    }
+}
+
+impl Api {
+    /// What everybody's clocks say.
+    pub fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// Everybody's clocks.
+    pub fn clock(&self) -> &TestClock {
+        &self.clock
+    }
+
+    /// An object.
+    pub fn get(&self, key: &ObjectKey) -> Option<Value> {
+        let target = self.pipeline.target(key).expect("a resource that is served");
+        let options = ReadOptions::default();
+        match block_on(self.pipeline.get(&User::admin(), &target, &options)) {
+            Ok(found) => Some(found.value()),
+            Err(status) if status.reason == "NotFound" => None,
+            Err(status) => panic!("{key} cannot be read: {}", status.message),
+        }
+    }
+
+    /// What the subresource `scale` of an object says.
+    pub fn scale_of(&self, namespace: &str, named: &Named) -> Result<Scale, String> {
+        block_on(scaling::scale_of(&self.pipeline, namespace, named))
+    }
+
+    /// The uid of an object; empty if there is none.
+    pub fn uid(&self, key: &ObjectKey) -> String {
+        self.world.object(key).map(|object| object.uid().to_owned()).unwrap_or_default()
+    }
+
+    /// All objects of a resource.
+    pub fn list(&self, resource: &GroupResource) -> Vec<(ObjectKey, Value)> {
+        let target = self.pipeline.collection(resource, "").expect("a resource that is served");
+        let (user, options) = (User::admin(), ListOptions::default());
+        let items = block_on(self.pipeline.list(&user, &target, &options)).expect("a list").items;
+        let keyed = |object| (object::key_of(resource.clone(), &object), object);
+        items.iter().map(|item| keyed(item.value())).collect()
+    }
+
+    /// All objects of a kind, as the API's type of it.
+    pub fn typed<T: Resource + DeserializeOwned>(&self) -> Vec<(ObjectKey, T)> {
+        let resource = GroupResource::new(T::GROUP, T::URL_PATH_SEGMENT);
+        let typed = |object| podium_types::from_value(&object).expect("the shape of its kind");
+        self.list(&resource).into_iter().map(|(key, object)| (key, typed(object))).collect()
+    }
+
+    /// All objects as they are now, typed and indexed.
+    pub fn world(&self) -> &World {
+        &self.world
+    }
+
+    /// What was written since the last time.
+    pub fn take_events(&mut self) -> Vec<ObjectEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// Makes one call.
+    pub fn make(&mut self, user: &User, step: Step) -> CallResult {
+        let result = match step {
+            Step::Bind { pods } => bound(&self.bind(user, &pods)),
+            step => result_of(block_on(calls::make(&self.pipeline, user, step))),
+        };
+        self.look();
+        result
+    }
+
+    /// Makes calls whose outcome nobody waits for.
+    pub fn report(&mut self, user: &User, steps: Vec<Step>) {
+        let made = block_on(calls::make_all(&self.pipeline, user, steps));
+        made.into_iter().for_each(|made| drop(result_of(made)));
+        self.look();
+    }
+
+    fn bind(&self, user: &User, pods: &[Binding]) -> Vec<Result<u64, Status>> {
+        block_on(self.pipeline.bind_all(user, pods)).expect("controllers may bind")
+    }
+
+    /// Takes in what has been written.
+    fn look(&mut self) {
+        while let Some(event) = self.watch.next().now_or_never() {
+            let event = event_of(&event.expect("a reader that keeps up"));
+            self.world.apply(&event);
+            self.events.push(event);
+        }
+        self.world.complete(self.watch.progress().0);
+    }
+}
+
+fn event_of(event: &WatchEvent) -> ObjectEvent {
+    let key = ObjectKey::parse(&event.key).expect("the key of an object");
+    match &event.record {
+        Some(record) => ObjectEvent::put(key, event.revision.0, &record.value),
+        None => ObjectEvent::delete(key, event.revision.0),
+    }
+}
+
+/// What came of a call. That somebody else was faster is nobody's mistake; an object that breaks the rules is.
+fn result_of(made: Result<u64, Status>) -> CallResult {
+    match made {
+        Ok(revision) => CallResult::Done { revision },
+        Err(Status { reason: "Invalid" | "BadRequest", message, .. }) => panic!("{message}"),
+        Err(status) => CallResult::Refused { message: status.message },
+    }
+}
+
+/// What came of a Bind, from what came of each pod.
+fn bound(answers: &[Result<u64, Status>]) -> CallResult {
+    let revision = answers.iter().flatten().copied().max().unwrap_or_default();
+    let places = answers.iter().enumerate().filter(|(_, answer)| answer.is_err());
+    let refused: BTreeSet<usize> = places.map(|(place, _)| place).collect();
+    if refused.is_empty() {
+        CallResult::Done { revision }
+    } else {
+        CallResult::Partly { revision, refused }
+    }
+}

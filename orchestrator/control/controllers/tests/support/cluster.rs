@@ -1,0 +1,343 @@
+//! A cluster in one thread: the driver as it ships, the API as it ships, and nodes that do what they are told.
+//!
+//! Two ways to run it. [`Cluster::settle`] runs everything until nothing is left to do. [`Cluster::turn`] makes one of the things
+//! that may happen next happen, chosen by the caller, so that a property test can try every order: a call is made, a batch
+//! of events is delivered, a node gets on with a pod, time passes. After each write [`Checks`] look for broken promises.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use podium_api::User;
+use podium_controllers::driver::{Action, Call, CallResult, Driver, Input, RunId};
+use podium_controllers::health::{Health, Timings};
+use podium_controllers::plan::Plan;
+use podium_controllers::scheduler::extenders::{Answer, Question};
+use podium_controllers::{Change, ObjectEvent, Settings, World, controllers};
+use podium_types::kinds::autoscaling::inquiry::{self, Findings, Inquiry};
+use podium_types::{Now, ObjectKey, Step};
+use serde_json::Value;
+
+use super::api::Api;
+use super::checks::{Checks, Promise};
+use super::nodes::{Nodes, Task};
+use super::objects;
+
+/// A run that is under way.
+struct Underway {
+    run: RunId,
+    controller: &'static str,
+    key: ObjectKey,
+    calls: Vec<Call>,
+    results: Vec<CallResult>,
+}
+
+/// What servers of metrics say to a question, in a world.
+type Metrics = dyn Fn(&World, &inquiry::Question) -> inquiry::Answer;
+
+/// The whole cluster.
+pub struct Cluster {
+    /// The store and its API.
+    pub api: Api,
+    /// What extenders have been asked and have not answered.
+    pub questions: Vec<Question>,
+    driver: Driver,
+    underway: Vec<Underway>,
+    undelivered: VecDeque<ObjectEvent>,
+    promises: Checks,
+    nodes: Nodes,
+    /// `None` while they say nothing.
+    metrics: Option<Box<Metrics>>,
+    /// What waits for them.
+    pub inquiries: Vec<Inquiry>,
+}
+
+/// Settings of all controllers, where `leader` leads.
+fn settings(leader: &str) -> Settings {
+    let root_ca_pem = "PEM".to_owned();
+    Settings { leader: leader.to_owned(), root_ca_pem, ..Settings::default() }
+}
+
+impl Cluster {
+    /// An empty cluster with all controllers.
+    pub fn new() -> Self {
+        Self::with(&settings(""))
+    }
+
+    /// An empty cluster with other settings.
+    pub fn with(settings: &Settings) -> Self {
+        Self {
+            api: Api::default(),
+            questions: Vec::new(),
+            driver: Driver::new(controllers(settings), World::new()),
+            underway: Vec::new(),
+            undelivered: VecDeque::new(),
+            promises: Checks::default(),
+            nodes: Nodes::default(),
+            metrics: None,
+            inquiries: Vec::new(),
+        }
+    }
+
+    /// A new leader, on the machine of this node, with nothing but what the API has; it judges who lives.
+    pub fn lead(&mut self, me: &str) {
+        let (timings, now) = (Timings::default(), self.now());
+        let health = Health::new(timings, me, now.monotonic);
+        let driver = Driver::new(controllers(&settings(me)), self.api.world().clone());
+        self.driver = driver.judging(health, now);
+        self.underway.clear();
+        self.inquiries.clear();
+        self.undelivered.clear();
+        self.nodes.begin_to_beat(timings, now.monotonic);
+        self.step(Input::Woken);
+    }
+
+    /// A node falls silent, or comes back: it beats again, and gets on with its pods.
+    pub fn silence(&mut self, node: &str, silent: bool) {
+        self.nodes.silence(node, silent);
+    }
+
+    /// From now on all pods that are ready share so much work.
+    pub fn load(&mut self, milli_cpu: u64) {
+        self.nodes.load_milli_cpu = milli_cpu;
+    }
+
+    /// Extenders answer, and all that follows from it is done.
+    pub fn answer(&mut self, answer: Answer) {
+        self.step(Input::Consulted(answer));
+        self.settle();
+    }
+
+    /// From now on servers of metrics answer so, also to what has been waiting.
+    pub fn tell_metrics(
+        &mut self,
+        metrics: impl Fn(&World, &inquiry::Question) -> inquiry::Answer + 'static,
+    ) {
+        self.metrics = Some(Box::new(metrics));
+        std::mem::take(&mut self.inquiries).into_iter().for_each(|inquiry| self.inquire(inquiry));
+    }
+
+    fn inquire(&mut self, inquiry: Inquiry) {
+        let answer = |question| Some(self.metrics.as_ref()?(self.api.world(), question));
+        let Some(answers) = inquiry.questions.iter().map(answer).collect() else {
+            return self.inquiries.push(inquiry);
+        };
+        let namespace = &inquiry.autoscaler.namespace;
+        let scale = inquiry.target.as_ref().map(|named| self.api.scale_of(namespace, named));
+        self.step(Input::Found(Box::new(Findings { inquiry, scale, answers })));
+    }
+
+    /// What the clocks say.
+    pub fn now(&self) -> Now {
+        self.api.now()
+    }
+
+    /// Lets time pass on both clocks.
+    pub fn pass(&self, time: Duration) {
+        self.api.clock().pass(time);
+    }
+
+    /// Promises that were broken so far.
+    pub fn broken(&self) -> &[Promise] {
+        self.promises.broken()
+    }
+
+    /// Checks from now on that rollouts lose no available pod beyond what they may.
+    pub fn check_availability(&mut self) {
+        self.promises.availability = true;
+    }
+
+    /// A user's call; the error is the message of the refusal.
+    pub fn call(&mut self, step: Step) -> Result<(), String> {
+        match self.make(&User::admin(), step) {
+            CallResult::Done { .. } => Ok(()),
+            CallResult::Refused { message } => Err(message),
+            result => Err(format!("{result:?}")),
+        }
+    }
+
+    /// A user creates an object, or replaces it if it is there.
+    pub fn put(&mut self, object: Value) {
+        let key = objects::key_of(&object);
+        let step = match self.api.world().object(&key) {
+            None => Step::Create { resource: key.resource, object },
+            Some(_) => Step::Update { key, subresource: None, object },
+        };
+        self.call(step).expect("the API takes the object");
+    }
+
+    /// A user changes an object by a merge patch.
+    pub fn patch(&mut self, key: &ObjectKey, subresource: Option<&'static str>, patch: Value) {
+        let step = Step::Patch { key: key.clone(), subresource, patch };
+        self.call(step).expect("the API takes the patch");
+    }
+
+    /// One thing happens. `choice` says which of those that can.
+    pub fn turn(&mut self, choice: usize) {
+        let kinds = [!self.undelivered.is_empty(), !self.underway.is_empty()];
+        self.pass(Duration::from_millis(1));
+        match choice % 8 {
+            0 | 1 if kinds[0] => self.deliver(1 + (choice / 8) % self.undelivered.len()),
+            2..=4 if kinds[1] => self.apply_one(choice / 8),
+            5 => self.step(Input::Woken),
+            _ => self.work_on(choice / 8),
+        }
+    }
+
+    /// Makes the next call or, if there is none, delivers all events. Gives whether there was anything to do.
+    pub fn advance(&mut self) -> bool {
+        if !self.underway.is_empty() {
+            self.apply_one(0);
+        } else if !self.undelivered.is_empty() {
+            self.deliver(self.undelivered.len());
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Delivers, makes calls and lets nodes work until nothing is left to do, in the order in which things came up.
+    pub fn settle(&mut self) {
+        self.run(true);
+    }
+
+    /// As [`Cluster::settle`], but the nodes do nothing.
+    pub fn settle_controllers(&mut self) {
+        self.run(false);
+    }
+
+    /// As [`Cluster::settle`], and then through all wake times within `time`.
+    pub fn settle_for(&mut self, time: Duration) {
+        let end = self.now().monotonic + time;
+        self.settle();
+        while let Some(at) = self.next_wake().filter(|at| *at <= end) {
+            self.pass(at.saturating_sub(self.now().monotonic));
+            let beats = self.nodes.beat(self.api.world(), self.now().monotonic);
+            beats.into_iter().for_each(|beat| self.step(Input::Heard(beat)));
+            self.step(Input::Woken);
+            self.settle();
+        }
+        self.pass(end.saturating_sub(self.now().monotonic));
+    }
+
+    /// Every plan, of every controller, for every key that any object concerns, that is not empty. At rest there is none; one
+    /// that there is was forgotten by `keys_for`, or repeats itself.
+    pub fn unfinished(&self) -> BTreeMap<String, Plan> {
+        let world = self.driver.world();
+        let mut unfinished = BTreeMap::new();
+        for controller in controllers(&settings("")) {
+            for object in world.objects() {
+                let change = Change {
+                    key: object.key.clone(),
+                    revision: object.revision,
+                    before: None,
+                    after: Some(object.clone()),
+                };
+                for key in controller.keys_for(world, &change) {
+                    let plan = controller.plan(world, &key, self.now());
+                    if !plan.is_empty() {
+                        unfinished.insert(format!("{} {key}", controller.name()), plan);
+                    }
+                }
+            }
+        }
+        unfinished
+    }
+
+    fn next_wake(&self) -> Option<Duration> {
+        [self.driver.next_wake(), self.nodes.next_beat()].into_iter().flatten().min()
+    }
+
+    fn run(&mut self, with_nodes: bool) {
+        for _ in 0..200_000 {
+            if self.advance() {
+                continue;
+            }
+            let tasks = if with_nodes { self.nodes.tasks(self.api.world()) } else { Vec::new() };
+            if !tasks.is_empty() {
+                tasks.iter().for_each(|task| self.work(task));
+            } else if self.driver.idle() {
+                return;
+            } else {
+                self.pass(Duration::from_millis(10));
+                self.step(Input::Woken);
+            }
+        }
+        panic!("the cluster does not settle");
+    }
+
+    /// Delivers the next events, in order; a revision is complete when its last one is.
+    fn deliver(&mut self, count: usize) {
+        let events = self.undelivered.drain(..count).collect();
+        let next = self.undelivered.front().map(|event| event.revision - 1);
+        let through = next.unwrap_or_else(|| self.api.world().revision());
+        self.step(Input::Observed { events, through });
+    }
+
+    fn step(&mut self, input: Input) {
+        for action in self.driver.step(self.now(), input) {
+            match action {
+                Action::Run { run, controller, key, calls } => {
+                    self.promises.asked((controller, &key), &calls, self.api.world());
+                    let results = Vec::with_capacity(calls.len());
+                    self.underway.push(Underway { run, controller, key, calls, results });
+                }
+                Action::Report(steps) => {
+                    self.api.report(&User::system("controller:events"), steps);
+                    self.undelivered.extend(self.api.take_events());
+                }
+                Action::Measure(nodes) => {
+                    self.step(Input::Measured(self.nodes.measure(self.api.world(), nodes)));
+                }
+                Action::Consult(question) => self.questions.push(question),
+                Action::Inquire(inquiry) => self.inquire(*inquiry),
+                Action::Fence { .. } => panic!("the outcome of every call is known"),
+                Action::Unreadable { key, reason } => panic!("{key} is unreadable: {reason}"),
+            }
+        }
+    }
+
+    /// Makes the next call of one of the runs.
+    fn apply_one(&mut self, which: usize) {
+        let index = which % self.underway.len();
+        let run = &self.underway[index];
+        if let Some(call) = run.calls.get(run.results.len()).cloned() {
+            let is_done = |after: usize| matches!(run.results[after], CallResult::Done { .. });
+            let result = if call.after.is_none_or(is_done) {
+                let user = User::system(&format!("controller:{}", run.controller));
+                self.make(&user, call.step)
+            } else {
+                CallResult::Skipped
+            };
+            self.underway[index].results.push(result);
+        }
+        if self.underway[index].results.len() >= self.underway[index].calls.len() {
+            let Underway { run, controller, key, calls, results } = self.underway.remove(index);
+            let done = |result: &CallResult| matches!(result, CallResult::Done { .. });
+            let done = calls.into_iter().zip(&results).filter(|(_, result)| done(result));
+            self.promises.done(controller, key, done.map(|(call, _)| call.step).collect());
+            self.step(Input::Finished { run, results });
+        }
+    }
+
+    fn make(&mut self, user: &User, step: Step) -> CallResult {
+        let before = self.promises.before(&step, self.api.world());
+        let result = self.api.make(user, step.clone());
+        self.promises.after(&step, &before, self.api.world());
+        self.undelivered.extend(self.api.take_events());
+        result
+    }
+
+    /// A node gets on with one pod: starts it, finds it ready, or ends it.
+    fn work_on(&mut self, which: usize) {
+        let tasks = self.nodes.tasks(self.api.world());
+        if let Some(task) = tasks.get(which % tasks.len().max(1)) {
+            self.work(task);
+        }
+    }
+
+    fn work(&mut self, task: &Task) {
+        let step = self.nodes.step(task, self.now());
+        let result = self.make(&User::node(&task.node, None), step);
+        assert!(matches!(result, CallResult::Done { .. }), "{} may not: {result:?}", task.node);
+    }
+}

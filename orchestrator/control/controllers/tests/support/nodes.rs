@@ -1,0 +1,158 @@
+//! Nodes that do what they are told, and say that they live.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_controllers::World;
+use podium_controllers::autoscaler::Summaries;
+use podium_controllers::health::{Beat, Hearing, Timings};
+use podium_controllers::pod::{Phase, Pod};
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::{Now, ObjectKey, Propagation, Step};
+use serde_json::json;
+
+use super::objects;
+
+/// All nodes of the cluster.
+#[derive(Default)]
+pub struct Nodes {
+    pub load_milli_cpu: u64,
+    /// Those that neither beat nor work.
+    silent: BTreeSet<String>,
+    /// How many pods have got an address.
+    addresses: u32,
+    beats: Option<Beats>,
+}
+
+/// Whom each node hears, where somebody judges.
+struct Beats {
+    timings: Timings,
+    hearings: BTreeMap<String, Hearing>,
+    next: Duration,
+}
+
+/// What a node has to do for a pod of its own.
+pub struct Task {
+    pub node: String,
+    pod: ObjectKey,
+    uid: String,
+    work: Work,
+}
+
+enum Work {
+    Start,
+    FindReady,
+    End,
+}
+
+impl Nodes {
+    /// A node falls silent, or comes back.
+    pub fn silence(&mut self, node: &str, silent: bool) {
+        if silent {
+            self.silent.insert(node.to_owned());
+        } else {
+            self.silent.remove(node);
+        }
+    }
+
+    /// Somebody judges from now on, and wants to hear the nodes. What they heard of each other, they still know.
+    pub fn begin_to_beat(&mut self, timings: Timings, now: Duration) {
+        let hearings = self.beats.take().map(|beats| beats.hearings).unwrap_or_default();
+        self.beats = Some(Beats { timings, hearings, next: now });
+    }
+
+    /// When the nodes beat next.
+    pub fn next_beat(&self) -> Option<Duration> {
+        self.beats.as_ref().map(|beats| beats.next)
+    }
+
+    /// Every node that is not silent says that it lives, if it is time to, and is heard by all others.
+    pub fn beat(&mut self, world: &World, now: Duration) -> Vec<Beat> {
+        let Some(beats) = self.beats.as_mut().filter(|beats| beats.next <= now) else {
+            return Vec::new();
+        };
+        beats.next = now + beats.timings.beat;
+        let names = world.all::<Node>().map(|(key, _)| &key.name);
+        let living: Vec<&String> = names.filter(|name| !self.silent.contains(*name)).collect();
+        let mut sent = Vec::new();
+        for from in &living {
+            for to in living.iter().filter(|to| *to != from) {
+                beats.hearing(to).hear(from, now);
+            }
+            sent.push(beats.hearing(from).beat(from, true, now));
+        }
+        sent
+    }
+
+    /// Each container `main` has its part of the load, and each `side` 64 MiB.
+    pub fn measure(&self, world: &World, asked: BTreeSet<Arc<str>>) -> Summaries {
+        let ready = world.all::<Pod>().filter(|(_, pod)| pod.ready()).count().max(1);
+        let containers = json!([
+            {"name": "main", "cpu": {"usageNanoCores": self.load_milli_cpu * 1_000_000 / ready as u64}},
+            {"name": "side", "cpu": {"usageNanoCores": 0}, "memory": {"workingSetBytes": 64 << 20}},
+        ]);
+        let answer = |node: Arc<str>| {
+            let pods = world
+                .pods_on(&node)
+                .map(|pod| json!({"podRef": {"uid": pod.metadata.uid}, "containers": containers}));
+            let summary = json!({"pods": pods.collect::<Vec<_>>()});
+            (node, serde_json::from_value(summary).expect("a summary"))
+        };
+        asked.into_iter().filter(|node| !self.silent.contains(&**node)).map(answer).collect()
+    }
+
+    /// What there is to do for pods.
+    pub fn tasks(&self, world: &World) -> Vec<Task> {
+        let mut tasks = Vec::new();
+        for (key, pod) in world.all::<Pod>() {
+            if world.node(&pod.node).is_none() || self.silent.contains(&*pod.node) {
+                continue;
+            }
+            let judged = || pod.conditions().iter().any(|condition| condition.type_ == "Ready");
+            let work = if pod.metadata.grace_seconds == Some(0) {
+                continue;
+            } else if pod.terminating() {
+                Work::End
+            } else if pod.phase == Phase::Pending {
+                Work::Start
+            } else if pod.phase == Phase::Running
+                && !judged()
+                && pod.spec.containers[0].image != "never-ready"
+            {
+                Work::FindReady
+            } else {
+                continue;
+            };
+            let (node, uid) = (pod.node.to_string(), pod.metadata.uid.to_string());
+            tasks.push(Task { node, pod: (**key).clone(), uid, work });
+        }
+        tasks
+    }
+
+    /// The call by which a node tells that it has done this.
+    pub fn step(&mut self, task: &Task, now: Now) -> Step {
+        let key = task.pod.clone();
+        let status = match task.work {
+            Work::Start => json!({"phase": "Running", "podIP": self.next_address()}),
+            Work::FindReady => objects::readiness(true, now),
+            Work::End => {
+                let (uid, propagation) = (task.uid.clone(), Propagation::Background);
+                return Step::Delete { key, uid, grace_seconds: Some(0), propagation };
+            }
+        };
+        Step::Patch { key, subresource: Some("status"), patch: json!({"status": status}) }
+    }
+
+    fn next_address(&mut self) -> String {
+        self.addresses += 1;
+        format!("10.244.{}.{}", self.addresses / 250, 1 + self.addresses % 250)
+    }
+}
+
+impl Beats {
+    fn hearing(&mut self, node: &str) -> &mut Hearing {
+        let timings = self.timings;
+        self.hearings.entry(node.to_owned()).or_insert_with(|| Hearing::new(timings))
+    }
+}

@@ -1,0 +1,102 @@
+//! What somebody with kubectl does to a cluster in the namespace `default`, and sees of it.
+
+use podium_controllers::pod::Pod;
+use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey, Propagation, object};
+use serde_json::{Value, json};
+
+use super::cluster::Cluster;
+use super::objects::{self, pod_key};
+
+impl Cluster {
+    /// Makes an object with some more fields in its spec. Nothing else has happened yet.
+    pub fn make_with(&mut self, mut object: Value, mut spec: Value) -> ObjectKey {
+        object::map_of(&mut object["spec"]).append(object::map_of(&mut spec));
+        let key = objects::key_of(&object);
+        self.put(object);
+        key
+    }
+
+    pub fn respec(&mut self, key: &ObjectKey, spec: Value) {
+        self.patch(key, None, json!({"spec": spec}));
+    }
+
+    pub fn set_image(&mut self, key: &ObjectKey, image: &str) {
+        self.respec(key, json!({"template": {"spec": objects::pod_spec(image, 100)}}));
+    }
+
+    pub fn delete(&mut self, key: &ObjectKey, propagation: Propagation) {
+        let step = self.api.world().object(key).expect("an object").delete(propagation);
+        self.call(step).expect("deleted");
+    }
+
+    pub fn delete_pod(&mut self, name: &str) {
+        self.delete(&pod_key("default", name), Propagation::Background);
+    }
+
+    pub fn set_ready(&mut self, pod: &str, ready: bool) {
+        let status = json!({"status": objects::readiness(ready, self.now())});
+        self.patch(&pod_key("default", pod), Some("status"), status);
+    }
+
+    /// The program of a pod ends for good.
+    pub fn exit(&mut self, pod: &str, code: i32) {
+        let end = json!({"terminated": {"exitCode": code, "finishedAt": self.now().time()}});
+        let phase = if code == 0 { "Succeeded" } else { "Failed" };
+        let status = json!({"phase": phase, "containerStatuses": [{"name": "main", "state": end}]});
+        self.patch(&pod_key("default", pod), Some("status"), json!({"status": status}));
+    }
+
+    pub fn status(&self, key: &ObjectKey) -> Value {
+        self.api.get(key).expect("an object")["status"].take()
+    }
+
+    pub fn pod(&self, name: &str) -> Value {
+        self.api.get(&pod_key("default", name)).expect("a pod")
+    }
+
+    pub fn names(&self, resource: &GroupResource) -> Vec<String> {
+        self.api.list(resource).into_iter().map(|(key, _)| key.name).collect()
+    }
+
+    /// The names of pods that are neither finished nor deleted.
+    pub fn active(&self) -> Vec<String> {
+        let active = self.api.world().all::<Pod>().filter(|(_, pod)| pod.active());
+        active.map(|(key, _)| key.name.clone()).collect()
+    }
+
+    /// The text at a JSON pointer in each of those.
+    pub fn of_active(&self, pointer: &str) -> Vec<String> {
+        let text = |pod: Value| pod.pointer(pointer)?.as_str().map(str::to_owned);
+        self.active().iter().map(|name| text(self.pod(name)).unwrap_or_default()).collect()
+    }
+
+    pub fn images(&self) -> Vec<String> {
+        self.of_active("/spec/containers/0/image")
+    }
+
+    /// The nodes of those pods, in order; an empty name for one that has none.
+    pub fn hosts(&self) -> Vec<String> {
+        let mut nodes = self.of_active("/spec/nodeName");
+        nodes.sort();
+        nodes
+    }
+
+    /// The messages of events with this reason.
+    pub fn told(&self, reason: &str) -> Vec<Value> {
+        let events = self.api.list(&resources::EVENTS).into_iter().map(|(_, event)| event);
+        events
+            .filter(|event| event["reason"] == reason)
+            .map(|mut it| it["message"].take())
+            .collect()
+    }
+
+    /// Lets things happen in a scrambled order, and looks after each.
+    pub fn scramble(&mut self, mut look: impl FnMut(&Self)) {
+        for turn in 0..1500_usize {
+            self.turn(turn.wrapping_mul(2_654_435_761) >> 16);
+            look(self);
+        }
+        self.settle();
+    }
+}

@@ -1,0 +1,218 @@
+//! Asking the scheduler's extenders, in the protocol of `k8s.io/kube-scheduler/extender/v1`: a POST of JSON for each verb.
+//!
+//! Its types have no names for JSON, so they travel as Go calls them, and Go reads them in any case of letters: extenders answer with
+//! whichever their authors have seen.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use podium_api::callbacks::{Callee, Patience, Place};
+use podium_api::pipeline::ReadOptions;
+use podium_api::{Pipeline, User};
+use podium_controllers::scheduler::extenders::{Advice, Answer, Outcome, Question, Task};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::scheduler_profile::Extender;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+/// An answer may have what was sent twice over, as Go writes fields that say nothing, and so much more for reasons.
+const ANSWER_BYTES: usize = 1024 * 1024;
+/// The most points of a node.
+const MOST_POINTS: i64 = 10;
+/// What extenders say goes into a condition and an event of the pod: so many texts of so many letters.
+const MOST_REASONS: usize = 4;
+const MOST_LETTERS: usize = 200;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Filtered {
+    #[serde(alias = "nodes")]
+    nodes: Option<Nodes>,
+    #[serde(alias = "nodenames", alias = "nodeNames")]
+    node_names: Option<Vec<String>>,
+    #[serde(alias = "failedNodes")]
+    failed_nodes: Option<BTreeMap<String, String>>,
+    #[serde(alias = "failedAndUnresolvableNodes", alias = "failedAndUnresolvable")]
+    failed_and_unresolvable_nodes: Option<BTreeMap<String, String>>,
+    #[serde(alias = "error")]
+    error: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Nodes {
+    items: Option<Vec<Node>>,
+}
+
+#[derive(Deserialize)]
+struct Node {
+    metadata: Named,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Points {
+    #[serde(alias = "host")]
+    host: String,
+    #[serde(alias = "score", default)]
+    score: i64,
+}
+
+#[derive(Deserialize)]
+struct Bound {
+    #[serde(rename = "Error", alias = "error")]
+    error: Option<String>,
+}
+
+/// Ends within the time-outs of the extenders.
+pub(crate) async fn ask(pipeline: Pipeline, question: Question) -> Answer {
+    let asking = Asking { pipeline: &pipeline, pod: &question.pod };
+    let outcome = match &question.task {
+        Task::Advise { extenders, nodes } => asking.advise(extenders, nodes).await,
+        Task::Bind { extender, node } => match asking.bind(extender, &question.uid, node).await {
+            Ok(()) => Outcome::Bound,
+            Err(why) => failure(extender, "bind", &why).unwrap_or(Outcome::Ignored),
+        },
+    };
+    question.answer(outcome)
+}
+
+/// What it comes to that an extender has failed; nothing if it is ignorable.
+fn failure(extender: &Extender, deed: &str, why: &str) -> Option<Outcome> {
+    let message = format!("the extender {:?} has failed to {deed}: {}", extender.name, short(why));
+    tracing::debug!(message);
+    (!extender.ignorable).then_some(Outcome::Failed(message))
+}
+
+fn short(text: &str) -> String {
+    text.chars().take(MOST_LETTERS).collect()
+}
+
+struct Asking<'a> {
+    pipeline: &'a Pipeline,
+    pod: &'a ObjectKey,
+}
+
+impl Asking<'_> {
+    /// All filter, each what those before it have left; then all give points. Who fails at that gives none, as in Kubernetes.
+    async fn advise(&self, extenders: &[Extender], nodes: &[Arc<str>]) -> Outcome {
+        let nodes = nodes.iter().map(|node| (Arc::clone(node), 0)).collect();
+        let mut advice = Advice { nodes, reasons: BTreeMap::new() };
+        for extender in extenders {
+            if !extender.filter_verb.is_empty()
+                && !advice.nodes.is_empty()
+                && let Err(why) = self.filter(extender, &mut advice).await
+                && let Some(outcome) = failure(extender, "filter", &why)
+            {
+                return outcome;
+            }
+        }
+        for extender in extenders {
+            if !extender.prioritize_verb.is_empty()
+                && advice.nodes.len() > 1
+                && let Err(why) = self.prioritize(extender, &mut advice).await
+            {
+                tracing::debug!(extender = extender.name, why = short(&why), "gives no points");
+            }
+        }
+        Outcome::Advised(advice)
+    }
+
+    async fn filter(&self, extender: &Extender, advice: &mut Advice) -> Result<(), String> {
+        let body = self.arguments(extender, advice).await?;
+        let said: Filtered = self.post(extender, &extender.filter_verb, body).await?;
+        if let Some(error) = said.error.filter(|error| !error.is_empty()) {
+            return Err(error);
+        }
+        let passed: BTreeSet<String> = match said.node_names.filter(|_| extender.node_cache_capable)
+        {
+            Some(names) => names.into_iter().collect(),
+            None => {
+                let nodes = said.nodes.and_then(|nodes| nodes.items).into_iter().flatten();
+                nodes.map(|node| node.metadata.name).collect()
+            }
+        };
+        if let Some(other) = passed.iter().find(|name| !advice.nodes.contains_key(name.as_str())) {
+            return Err(format!("it names the node {other:?}, which it was not asked about"));
+        }
+        let failed = [said.failed_and_unresolvable_nodes, said.failed_nodes];
+        let Advice { nodes, reasons } = advice;
+        for node in nodes.keys().filter(|node| !passed.contains(&***node)) {
+            let why = failed.iter().flatten().find_map(|failed| failed.get(&**node));
+            let why = why.map(|why| short(why)).filter(|why| !why.is_empty());
+            let why = why.filter(|why| reasons.len() < MOST_REASONS || reasons.contains_key(why));
+            let why = why.unwrap_or_else(|| "node(s) were refused by an extender".to_owned());
+            *reasons.entry(why).or_default() += 1;
+        }
+        nodes.retain(|node, _| passed.contains(&**node));
+        Ok(())
+    }
+
+    async fn prioritize(&self, extender: &Extender, advice: &mut Advice) -> Result<(), String> {
+        let body = self.arguments(extender, advice).await?;
+        let said: Vec<Points> = self.post(extender, &extender.prioritize_verb, body).await?;
+        let said: BTreeMap<String, i64> = said.into_iter().map(|it| (it.host, it.score)).collect();
+        for (node, points) in &mut advice.nodes {
+            let given = said.get(&**node).map_or(0, |it| (*it).clamp(0, MOST_POINTS));
+            *points = points.saturating_add(extender.weight.saturating_mul(given));
+        }
+        Ok(())
+    }
+
+    async fn bind(&self, extender: &Extender, uid: &str, node: &str) -> Result<(), String> {
+        let ObjectKey { namespace, name, .. } = self.pod;
+        let body = json!({"PodName": name, "PodNamespace": namespace, "PodUID": uid, "Node": node});
+        let said: Bound = self.post(extender, &extender.bind_verb, body.to_string().into()).await?;
+        said.error.filter(|error| !error.is_empty()).map_or(Ok(()), Err)
+    }
+
+    /// The pod and the nodes that are left, as the API shows them.
+    async fn arguments(&self, extender: &Extender, advice: &Advice) -> Result<Vec<u8>, String> {
+        let mut body = br#"{"Pod":"#.to_vec();
+        self.append(self.pod, &mut body).await?;
+        if extender.node_cache_capable {
+            let names: Vec<&str> = advice.nodes.keys().map(|name| &**name).collect();
+            body.extend(format!(r#","Nodes":null,"NodeNames":{}}}"#, json!(names)).bytes());
+            return Ok(body);
+        }
+        body.extend(br#","NodeNames":null,"Nodes":{"metadata":{},"items":["#);
+        for (index, node) in advice.nodes.keys().enumerate() {
+            body.extend((index > 0).then_some(b','));
+            self.append(&ObjectKey::new(resources::NODES, "", &**node), &mut body).await?;
+        }
+        body.extend(b"]}}");
+        Ok(body)
+    }
+
+    async fn append(&self, key: &ObjectKey, body: &mut Vec<u8>) -> Result<(), String> {
+        let (user, known) = (User::system("scheduler"), ReadOptions { resource_version: Some(0) });
+        let target = self.pipeline.target(key).map_err(|status| status.message)?;
+        let object =
+            self.pipeline.get(&user, &target, &known).await.map_err(|status| status.message)?;
+        body.extend_from_slice(&object.json());
+        Ok(())
+    }
+
+    async fn post<Said: DeserializeOwned>(
+        &self,
+        extender: &Extender,
+        verb: &str,
+        body: Vec<u8>,
+    ) -> Result<Said, String> {
+        let mut callee = Callee::of(&extender.client_config);
+        let (Place::Url(front) | Place::Service { path: front, .. }) = &mut callee.place;
+        *front = format!("{}/{}", front.trim_end_matches('/'), verb.trim_start_matches('/'));
+        let patience =
+            Patience { time: extender.timeout(), answer_bytes: 2 * body.len() + ANSWER_BYTES };
+        let answer = self.pipeline.outside().callbacks.post(&callee, body.into(), patience).await;
+        let answer = answer.map_err(|error| error.to_string())?;
+        serde_json::from_slice(&answer)
+            .map_err(|error| format!("its answer makes no sense: {error}"))
+    }
+}

@@ -1,0 +1,419 @@
+//! One term of leadership: a driver, what it sees, and what it has under way.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use futures::future::{BoxFuture, Fuse, join, join_all, pending};
+use futures::stream::{BoxStream, FuturesUnordered, Peekable};
+use futures::{FutureExt, StreamExt, select_biased};
+use podium_api::panics::COMPONENT;
+use podium_api::seams::let_others_run;
+use podium_api::{Pipeline, Status, User, bootstrap, calls, scaling};
+use podium_controllers::autoscaler::Summaries;
+use podium_controllers::driver::{Action, Call, CallResult, Driver, Input, RunId};
+use podium_controllers::{ObjectEvent, World, controllers};
+use podium_store::{Standing, StoreHandle, View, Watch, WatchError, WatchEvent};
+use podium_types::containment::contain_future;
+use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
+use podium_types::{ObjectKey, Step};
+
+use crate::attempts::Pass;
+use crate::bugs::{self, Bug};
+use crate::seats::TermSeats;
+use crate::term_store::TermStore;
+use crate::{AGAIN, Leading, Surroundings, eviction_delay, extenders, waiting};
+
+/// Where objects of the API are in the store.
+const ROOT: &str = "/registry/";
+
+/// The most events that go to the driver in one step: some milliseconds of work, after which beats and answers are heard again.
+const MOST_EVENTS: usize = 256;
+
+/// How many nodes are asked at once what they use. Each takes a connection.
+const MOST_MEASURED: usize = 64;
+
+/// What a future of the term comes to; reports come to nothing.
+type Answer = Option<Input>;
+
+/// See the module.
+pub(crate) struct Term<'a> {
+    surroundings: &'a Arc<dyn Surroundings>,
+    pipeline: Pipeline,
+    driver: Driver,
+    seats: Option<TermSeats>,
+    watch: Watch,
+    told: Peekable<BoxStream<'static, Input>>,
+    /// Everything that the driver has asked for and that has not ended.
+    under_way: FuturesUnordered<BoxFuture<'static, Answer>>,
+    /// Where runs say that they wait.
+    waiting: (UnboundedSender<Input>, UnboundedReceiver<Input>),
+    /// Done when the term is over, or the servers are others.
+    over: Fuse<BoxFuture<'static, ()>>,
+}
+
+enum Happening {
+    Over,
+    Answered(Answer),
+    Told,
+    Watched(Result<Arc<WatchEvent>, WatchError>),
+    Woken,
+}
+
+impl<'a> Term<'a> {
+    /// Makes what every cluster has, and a driver of all that has been decided before.
+    ///
+    /// # Errors
+    /// Of the store.
+    pub(crate) async fn begin(
+        leading: &Leading,
+        surroundings: &'a Arc<dyn Surroundings>,
+        standing: Standing,
+    ) -> Result<Self, Status> {
+        let store: Arc<dyn StoreHandle> =
+            Arc::new(TermStore::new(Arc::clone(&leading.store), standing.term));
+        let pipeline = leading.pipeline.clone().with_store(Arc::clone(&store));
+        let servers = surroundings.servers();
+        eviction_delay::publish(&pipeline, &leading.settings).await?;
+        bootstrap::ensure(&pipeline, &servers, leading.port).await?;
+        pipeline.barrier().await?;
+        let failed = |error| Status::from_store(&error);
+        let view = store.read().await.map_err(failed)?;
+        let watch = store.watch(ROOT, view.revision()).map_err(failed)?;
+        let deposed = store.standing_other_than(standing).map(drop).boxed();
+        let moved = surroundings.servers_other_than(servers);
+        let over = async move { drop(futures::future::select(deposed, moved).await) };
+        let driver = Driver::new(controllers(&leading.settings), world_of(&view));
+        let driver = surroundings.prepare(driver, pipeline.now());
+        let now = pipeline.now().monotonic;
+        Ok(Self {
+            surroundings,
+            pipeline,
+            driver,
+            seats: leading.seats.clone().map(|seats| TermSeats::new(seats, now)),
+            watch,
+            told: surroundings.told().peekable(),
+            under_way: FuturesUnordered::new(),
+            waiting: mpsc::unbounded(),
+            over: over.boxed().fuse(),
+        })
+    }
+
+    /// Leads until that is over, or until it has to begin anew.
+    pub(crate) async fn run(&mut self) {
+        self.step(Input::Woken);
+        self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
+        loop {
+            let happening = self.next().await;
+            let is_deaf =
+                bugs::active(Bug::BeatsWaitBehindWork) && !matches!(happening, Happening::Told);
+            if !is_deaf && !self.listen().await {
+                return;
+            }
+            let input = match happening {
+                Happening::Over => return,
+                Happening::Told | Happening::Answered(None) => continue,
+                Happening::Answered(Some(input)) => input,
+                Happening::Woken => Input::Woken,
+                Happening::Watched(Ok(event)) => self.observed(event),
+                Happening::Watched(Err(error)) => {
+                    tracing::info!(%error, "the controllers start over");
+                    return;
+                }
+            };
+            let amount = self.step(input);
+            self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
+            self.look_at_seats();
+            self.surroundings.working(amount).await;
+        }
+    }
+
+    /// Takes in all that has been told, before anything else is done: a leader that is busy must not take nodes for dead whose
+    /// beats wait at its door. Gives whether more may come.
+    async fn listen(&mut self) -> bool {
+        loop {
+            // An executor may hand a task so much at a time, and then say that there is nothing; it does not say so twice.
+            let_others_run().await;
+            let mut has_heard = false;
+            while let Some(told) = self.told.next().now_or_never() {
+                let Some(input) = told else { return false };
+                self.step(input);
+                has_heard = true;
+            }
+            if !has_heard {
+                return true;
+            }
+        }
+    }
+
+    /// Whatever comes first. That something was told comes last, because [`Term::listen`] hears it in any case, and so nothing
+    /// starves of it.
+    async fn next(&mut self) -> Happening {
+        let now = self.pipeline.now().monotonic;
+        let seats = self.seats.as_ref().and_then(|seats| seats.next_look(self.driver.world()));
+        let mut woken = match self.driver.next_wake().into_iter().chain(seats).min() {
+            Some(at) => self.surroundings.sleep(at.saturating_sub(now)),
+            None => pending().boxed(),
+        }
+        .fuse();
+        let under_way = &mut self.under_way;
+        let answered = async move {
+            match under_way.next().await {
+                Some(answer) => answer,
+                None => pending().await,
+            }
+        };
+        let mut answered = std::pin::pin!(answered.fuse());
+        let mut watched = std::pin::pin!(self.watch.next().fuse());
+        let mut told = Pin::new(&mut self.told).peek();
+        select_biased! {
+            () = &mut self.over => Happening::Over,
+            answer = answered => Happening::Answered(answer),
+            said = self.waiting.1.next() => Happening::Answered(said),
+            event = watched => Happening::Watched(event),
+            () = woken => Happening::Woken,
+            _ = told => Happening::Told,
+        }
+    }
+
+    /// An event, and those that are there behind it.
+    fn observed(&mut self, first: Arc<WatchEvent>) -> Input {
+        let mut events: Vec<ObjectEvent> = event_of(&first).into_iter().collect();
+        while events.len() < MOST_EVENTS {
+            match self.watch.next().now_or_never() {
+                Some(Ok(event)) => events.extend(event_of(&event)),
+                // An error comes again at the next call.
+                Some(Err(_)) | None => break,
+            }
+        }
+        Input::Observed { events, through: self.watch.progress().0 }
+    }
+
+    /// Changes who belongs to the store, if that is to be done now.
+    fn look_at_seats(&mut self) {
+        let look = |seats: &mut TermSeats| seats.look(self.driver.world(), &self.pipeline);
+        if let Some(change) = self.seats.as_mut().and_then(look) {
+            self.under_way.push(change.map(|()| None).boxed());
+        }
+    }
+
+    /// Gives how much came in and was begun.
+    fn step(&mut self, input: Input) -> usize {
+        let came_in = match &input {
+            Input::Observed { events, .. } => events.len(),
+            Input::Finished { results, .. } => results.len(),
+            Input::Measured(summaries) => summaries.len(),
+            Input::Found(findings) => findings.answers.len(),
+            Input::Fenced { .. }
+            | Input::Waiting { .. }
+            | Input::Consulted(_)
+            | Input::Heard(_)
+            | Input::Woken => 0,
+        };
+        let now = self.pipeline.now();
+        let actions = self.driver.step(now, input);
+        let amount = came_in + actions.len();
+        for action in actions {
+            self.act(action, now.monotonic);
+        }
+        self.surroundings.at_rest(self.driver.idle());
+        amount
+    }
+
+    /// `planned`: when the step began that asks for it.
+    fn act(&self, action: Action, planned: Duration) {
+        let pipeline = self.pipeline.clone();
+        let future = match action {
+            Action::Run { run, controller, calls, .. } => {
+                let pipeline = waiting::telling(pipeline, run, self.waiting.0.clone());
+                let pass = Pass::of(controller, &calls);
+                let surroundings = Arc::clone(self.surroundings);
+                async move {
+                    let user = User::system(&format!("controller:{controller}"));
+                    let results = make(&pipeline, &user, calls).await;
+                    if let Some(pass) = pass {
+                        let time = pipeline.now().monotonic.saturating_sub(planned);
+                        surroundings.scheduled(pass.ended(&results, time));
+                    }
+                    Some(Input::Finished { run, results })
+                }
+                .boxed()
+            }
+            Action::Report(steps) => async move {
+                // A notice that is lost is not worth a second try.
+                let _ = calls::make_all(&pipeline, &User::system("controller:events"), steps).await;
+                None
+            }
+            .boxed(),
+            Action::Consult(question) => {
+                extenders::ask(pipeline, question).map(Input::Consulted).map(Some).boxed()
+            }
+            Action::Fence { run } => {
+                fence(pipeline, Arc::clone(self.surroundings), run).map(Some).boxed()
+            }
+            Action::Measure(nodes) => {
+                measure(Arc::clone(self.surroundings), nodes).map(Some).boxed()
+            }
+            Action::Inquire(inquiry) => {
+                inquire(pipeline, Arc::clone(self.surroundings), *inquiry).map(Some).boxed()
+            }
+            Action::Unreadable { key, reason } => {
+                return self.surroundings.unreadable(&key, &reason);
+            }
+        };
+        self.under_way.push(future);
+    }
+}
+
+/// Makes the calls of one run: each after the one that it names, and those that wait for none together.
+async fn make(pipeline: &Pipeline, user: &User, calls: Vec<Call>) -> Vec<CallResult> {
+    let mut results: Vec<Option<CallResult>> = vec![None; calls.len()];
+    let mut waiting: Vec<(usize, Call)> = calls.into_iter().enumerate().collect();
+    while !waiting.is_empty() {
+        let before = |call: &Call| call.after.map(|index| &results[index]);
+        let is_ready = |(_, call): &(usize, Call)| !matches!(before(call), Some(None));
+        let (ready, later): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_ready);
+        let is_due = |(_, call): &(usize, Call)| {
+            matches!(before(call), None | Some(Some(CallResult::Done { .. })))
+        };
+        let (due, skipped): (Vec<_>, Vec<_>) = ready.into_iter().partition(is_due);
+        let due = due.into_iter().map(|(index, call)| (index, call.step)).collect();
+        let made = make_together(pipeline, user, due).await;
+        let skipped = skipped.into_iter().map(|(index, _)| (index, CallResult::Skipped));
+        for (index, result) in made.into_iter().chain(skipped) {
+            results[index] = Some(result);
+        }
+        waiting = later;
+    }
+    results.into_iter().flatten().collect()
+}
+
+/// Makes calls that wait for no other. Pods that are bound are one call each by what comes of them, and one transaction.
+async fn make_together(
+    pipeline: &Pipeline,
+    user: &User,
+    steps: Vec<(usize, Step)>,
+) -> Vec<(usize, CallResult)> {
+    let (mut binds, mut others, mut places) = (Vec::new(), Vec::new(), Vec::new());
+    for (index, step) in steps {
+        if let Step::Bind { pods } = step {
+            binds.push((index, pods));
+        } else {
+            places.push(index);
+            others.push(step);
+        }
+    }
+    let bind = async {
+        let mut results = Vec::with_capacity(binds.len());
+        for (index, pods) in binds {
+            let result = contain_future(COMPONENT, pipeline.bind_all(user, &pods).boxed()).await;
+            results.push((index, result.map_or_else(CallResult::Panicked, bound)));
+        }
+        results
+    };
+    let (mut results, made) = join(bind, calls::make_all_contained(pipeline, user, others)).await;
+    let made = made.into_iter().map(|it| it.map_or_else(CallResult::Panicked, result_of));
+    results.extend(places.into_iter().zip(made));
+    results
+}
+
+fn result_of(made: Result<u64, Status>) -> CallResult {
+    match made {
+        Ok(revision) => CallResult::Done { revision },
+        Err(status) if status.outcome_unknown => CallResult::Unknown,
+        Err(status) => CallResult::Refused { message: status.message },
+    }
+}
+
+/// What came of a Bind, from what came of each pod.
+fn bound(answers: Result<Vec<Result<u64, Status>>, Status>) -> CallResult {
+    let answers = match answers {
+        Ok(answers) => answers,
+        Err(status) => return result_of(Err(status)),
+    };
+    let (mut last, mut refused) = (0, BTreeSet::new());
+    for (place, answer) in answers.into_iter().enumerate() {
+        match answer {
+            Ok(revision) => last = last.max(revision),
+            Err(status) if status.outcome_unknown => return CallResult::Unknown,
+            Err(_) => drop(refused.insert(place)),
+        }
+    }
+    if refused.is_empty() {
+        CallResult::Done { revision: last }
+    } else {
+        CallResult::Partly { revision: last, refused }
+    }
+}
+
+/// A write of the same term comes after everything that was proposed before it. It is tried until the term is over.
+async fn fence(pipeline: Pipeline, surroundings: Arc<dyn Surroundings>, run: RunId) -> Input {
+    loop {
+        match pipeline.barrier().await {
+            Ok(revision) => return Input::Fenced { run, revision },
+            Err(status) => tracing::debug!(message = status.message, "cannot fence yet"),
+        }
+        surroundings.sleep(AGAIN).await;
+    }
+}
+
+/// Asks nodes what their pods use.
+async fn measure(surroundings: Arc<dyn Surroundings>, nodes: BTreeSet<Arc<str>>) -> Input {
+    let mut questions = Vec::with_capacity(nodes.len());
+    for node in nodes {
+        questions.push(surroundings.measure(&node).map(|summary| Some((node, summary?))).boxed());
+    }
+    let mut answers = futures::stream::iter(questions).buffer_unordered(MOST_MEASURED);
+    let mut summaries = Summaries::new();
+    while let Some(answer) = answers.next().await {
+        summaries.extend(answer);
+    }
+    Input::Measured(summaries)
+}
+
+/// Finds out what one autoscaler asks. Its scale is read last, so that it is fresh.
+async fn inquire(
+    pipeline: Pipeline,
+    surroundings: Arc<dyn Surroundings>,
+    inquiry: Inquiry,
+) -> Input {
+    let namespace = &inquiry.autoscaler.namespace;
+    let mut asked = Vec::with_capacity(inquiry.questions.len());
+    for question in &inquiry.questions {
+        asked.push(surroundings.read_metric(namespace, question));
+    }
+    let answers = join_all(asked).await;
+    let scale = match &inquiry.target {
+        Some(named) => {
+            let read = scaling::scale_of(&pipeline, namespace, named).boxed();
+            Some(
+                contain_future(COMPONENT, read)
+                    .await
+                    .unwrap_or_else(|panic| Err(panic.to_string())),
+            )
+        }
+        None => None,
+    };
+    Input::Found(Box::new(Findings { inquiry, scale, answers }))
+}
+
+fn world_of(view: &View) -> World {
+    let mut world = World::new();
+    for record in view.range(ROOT) {
+        if let Some(key) = ObjectKey::parse(&record.key) {
+            world.apply(&ObjectEvent::shared(key, record.mod_revision.0, record.value.clone()));
+        }
+    }
+    world.complete(view.revision().0);
+    world
+}
+
+fn event_of(event: &WatchEvent) -> Option<ObjectEvent> {
+    let key = ObjectKey::parse(&event.key)?;
+    Some(match &event.record {
+        Some(record) => ObjectEvent::shared(key, event.revision.0, record.value.clone()),
+        None => ObjectEvent::delete(key, event.revision.0),
+    })
+}

@@ -1,0 +1,80 @@
+//! Objects in memory, which take the steps that are planned for them.
+
+use std::collections::BTreeMap;
+
+use podium_gateway_routes::Cluster;
+use podium_types::{GroupResource, ObjectKey, Step, object};
+use serde_json::{Value, json};
+
+#[derive(Default)]
+pub(crate) struct Objects {
+    pub(crate) all: BTreeMap<ObjectKey, Value>,
+    writes: i64,
+}
+
+/// Of `name` or `namespace/name`; without one it is `infra`.
+pub(crate) fn key(kind: &str, name: &str) -> ObjectKey {
+    let group = match kind {
+        "Service" | "Secret" | "Namespace" | "Node" => "",
+        "EndpointSlice" => "discovery.k8s.io",
+        "Ingress" | "IngressClass" => "networking.k8s.io",
+        _ => podium_types::gateway::GROUP,
+    };
+    let plural = format!("{}{}", kind.to_lowercase(), if kind.ends_with('s') { "es" } else { "s" });
+    let is_global = kind.ends_with("Class") || ["Namespace", "Node"].contains(&kind);
+    let (namespace, name) =
+        name.split_once('/').unwrap_or((if is_global { "" } else { "infra" }, name));
+    ObjectKey::new(GroupResource::named(group, &plural), namespace, name)
+}
+
+impl Objects {
+    /// Makes or replaces one, a second after the last, as the API would.
+    pub(crate) fn put(&mut self, key: ObjectKey, mut new: Value) {
+        self.writes += 1;
+        let now = jiff::Timestamp::from_second(self.writes).expect("a time");
+        let old = self.all.get(&key);
+        podium_types::gateway::note_hosts(&mut new, old, now);
+        let made = old.and_then(object::creation_timestamp).unwrap_or(now);
+        if let Some(status) = old.and_then(|old| old.get("status")) {
+            new["status"] = status.clone();
+        }
+        let given = json!({
+            "name": key.name, "namespace": key.namespace, "uid": key.to_string(), "creationTimestamp": made,
+            "generation": old.map_or(0, object::generation) + 1, "resourceVersion": self.writes.to_string(),
+        });
+        object::metadata_mut(&mut new).extend(given.as_object().cloned().expect("fields"));
+        self.all.insert(key, new);
+    }
+
+    pub(crate) fn take(&mut self, step: Step) {
+        match step {
+            Step::Create { resource, object } => {
+                self.put(object::key_of(resource, &object), object);
+            }
+            Step::Patch { key, patch, .. } => {
+                let present = self.all.get_mut(&key).expect("an object");
+                let fields = patch.as_object().cloned().into_iter().flatten();
+                object::map_of(present).extend(fields.filter(|(name, _)| name != "metadata"));
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+impl Cluster for Objects {
+    fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value> {
+        let is_meant = |key: &ObjectKey| {
+            key.resource == *resource && namespace.is_none_or(|it| it == key.namespace)
+        };
+        self.all.iter().filter(|(key, _)| is_meant(key)).map(|(_, it)| it.clone()).collect()
+    }
+
+    fn get(&self, key: &ObjectKey) -> Option<Value> {
+        self.all.get(key).cloned()
+    }
+
+    fn slices(&self, service: &ObjectKey) -> Vec<Value> {
+        let name = format!("{}/{}", service.namespace, service.name);
+        self.get(&key("EndpointSlice", &name)).into_iter().collect()
+    }
+}

@@ -1,0 +1,209 @@
+//! Policies and pods change, and nodes restart, while packets flow.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use podium_dataplane::filter::Reason;
+use podium_network_policy_rules::{Closed, RULES_MAX};
+use serde_json::{Value, json};
+
+use crate::lan::{Lan, listen, send, senders};
+
+/// For the first pod: from these alone.
+pub(crate) fn only_from(peers: &Value) -> Value {
+    json!({"podSelector": {"matchLabels": {"name": "pod0"}}, "policyTypes": ["Ingress"], "ingress": [{"from": peers}]})
+}
+
+pub(crate) fn named(name: &str) -> Value {
+    json!([{"podSelector": {"matchLabels": {"name": name}}}])
+}
+
+/// Ends those who send, also when the test has failed.
+struct Until<'a>(&'a AtomicBool);
+
+impl Drop for Until<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn nothing_forbidden_passes_while_policies_change_and_nodes_restart() {
+    let all_processors = rustix::thread::sched_getaffinity(None).expect("processors");
+    let mut lan = Lan::new();
+    let others = json!([{"podSelector": {"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["pod1"]}]}}]);
+    let blocks = json!([{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.0.3/32"]}}, {"ipBlock": {"cidr": "fd00::af4:100/120"}}]);
+    // Each forbids the second pod and allows the fourth, in another way.
+    let mute = json!({"podSelector": {"matchLabels": {"name": "pod1"}}, "policyTypes": ["Egress"]});
+    let ways = [only_from(&named("pod3")), only_from(&others), mute, only_from(&blocks)];
+    lan.enforce(&ways[0]);
+    let (addresses, server) = (lan.pods[0].addresses, listen(&lan.pods[0].namespace, 80));
+    let (forbidden, allowed) =
+        (listen(&lan.pods[1].namespace, 0), listen(&lan.pods[3].namespace, 0));
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _until = Until(&is_over);
+        scope.spawn(|| {
+            rustix::thread::sched_setaffinity(None, &all_processors).expect("beside the changes");
+            while !is_over.load(Ordering::Relaxed) {
+                addresses.into_iter().for_each(|address| send(&forbidden, address, 80));
+            }
+        });
+        for round in 0..60 {
+            if round % 3 == 2 {
+                lan.nodes[0].restart();
+            }
+            lan.enforce(&ways[round % ways.len()]);
+            addresses.into_iter().for_each(|address| send(&allowed, address, 80));
+            assert_eq!(lan.arrived(&server), lan.pods[3].addresses, "round {round}");
+        }
+    });
+    assert!(senders(&server).is_empty());
+    for reason in [Reason::Ingress, Reason::Egress] {
+        assert!(
+            lan.nodes[0].has_dropped(lan.pods[1].addresses[1], addresses[1], 80, reason),
+            "{reason:?}"
+        );
+    }
+}
+
+#[test]
+fn a_connection_that_is_forbidden_now_is_cut_in_both_directions_and_others_go_on() {
+    let mut lan = Lan::new();
+    let server = listen(&lan.pods[0].namespace, 80);
+    let clients =
+        [1, 3].map(|pod| (listen(&lan.pods[pod].namespace, 500), lan.pods[pod].addresses));
+    let talk = |lan: &Lan, server_first: bool| {
+        let ask = || {
+            clients.iter().for_each(|(it, _)| {
+                lan.pods[0].addresses.into_iter().for_each(|to| send(it, to, 80));
+            });
+        };
+        if !server_first {
+            ask();
+            lan.settle();
+        }
+        clients.iter().flat_map(|(_, addresses)| addresses).for_each(|to| send(&server, *to, 500));
+        let answered = clients.each_ref().map(|(client, _)| lan.arrived(client).len());
+        if server_first {
+            ask();
+        }
+        (lan.arrived(&server).len(), answered)
+    };
+    assert_eq!(talk(&lan, false), (4, [2, 2]));
+    let mut policy = only_from(&named("pod3"));
+    policy["policyTypes"] = json!(["Ingress", "Egress"]);
+    lan.enforce(&policy);
+    assert_eq!(talk(&lan, true), (2, [0, 2]), "answers are no egress");
+    lan.pods[3].object["metadata"]["labels"] = json!({});
+    lan.program();
+    assert_eq!(talk(&lan, true), (0, [0, 0]), "a label on another node is enough");
+}
+
+#[test]
+fn a_new_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address() {
+    let mut lan = Lan::new();
+    lan.enforce(&only_from(&named("pod3")));
+    let (addresses, server) = (lan.pods[0].addresses, listen(&lan.pods[0].namespace, 80));
+    // Always from one port: the connection of the first pod is still known when the second sends.
+    let heard = |lan: &Lan| {
+        let client = listen(&lan.pods[3].namespace, 500);
+        addresses.into_iter().for_each(|address| send(&client, address, 80));
+        lan.arrived(&server).len()
+    };
+    let open = |lan: &Lan, from: usize, to: usize| {
+        lan.pods[to]
+            .addresses
+            .map(|it| lan.passes(&lan.pods[from].namespace, &lan.pods[to].namespace, it, 81))
+    };
+    assert_eq!(heard(&lan), 2);
+    lan.stop(3);
+    lan.pods[3] = lan.start(3, "heir");
+    assert_eq!((heard(&lan), open(&lan, 3, 4)), (0, [false; 2]), "no filter knows its link");
+    let [_, compiled] = lan.program_nodes();
+    assert_eq!(
+        compiled.closed.values().collect::<Vec<_>>(),
+        [&Closed::Inherited(lan.pods[3].addresses[0])]
+    );
+    assert_eq!((heard(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [false; 2], [false; 2]));
+    lan.program();
+    assert_eq!((heard(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [true; 2], [true; 2]));
+}
+
+#[test]
+fn a_roster_that_is_older_than_a_policy_allows_nothing_more() {
+    let mut lan = Lan::new();
+    for expression in [
+        json!({"key": "name", "operator": "DoesNotExist"}),
+        json!({"key": "name", "operator": "NotIn", "values": ["pod3"]}),
+    ] {
+        let spec = only_from(&json!([{"podSelector": {"matchExpressions": [expression]}}]));
+        lan.policies = vec![json!({"metadata": {"namespace": "one", "name": "new"}, "spec": spec})];
+        lan.program_nodes();
+        assert!(!lan.passes(
+            &lan.pods[3].namespace,
+            &lan.pods[0].namespace,
+            lan.pods[0].addresses[0],
+            80
+        ));
+    }
+}
+
+#[test]
+fn a_pod_that_comes_costs_no_rule_and_no_look_at_other_nodes() {
+    let mut lan = Lan::new();
+    let comes = lan.pods.remove(1);
+    lan.enforce(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}));
+    let [before, _] = lan.program();
+    let address = comes.addresses[0];
+    lan.pods.insert(1, comes);
+    let [after, _] = lan.program();
+    assert_eq!(
+        after.rules.pods[&address].ingress,
+        before.rules.pods[&lan.pods[0].addresses[0]].ingress
+    );
+    assert!(Arc::ptr_eq(&before.rules.members["n1"], &after.rules.members["n1"]));
+    assert_eq!(
+        after.rules.members["n0"].len(),
+        before.rules.members["n0"].len() + 2,
+        "one for each family"
+    );
+}
+
+#[test]
+fn rules_beyond_the_most_allow_nothing_and_keep_nobody_from_being_programmed() {
+    let mut lan = Lan::new();
+    let ports: Vec<_> =
+        (1..=RULES_MAX + 1).map(|port| json!({"protocol": "UDP", "port": port})).collect();
+    lan.enforce(&json!({"policyTypes": ["Ingress"], "ingress": [{"ports": ports}]}));
+    assert!(lan.program()[0].cut.contains("one"));
+    let passes = |port: usize| {
+        lan.passes(
+            &lan.pods[1].namespace,
+            &lan.pods[0].namespace,
+            lan.pods[0].addresses[0],
+            port as u16,
+        )
+    };
+    assert_eq!((passes(RULES_MAX), passes(RULES_MAX + 1)), (true, false));
+}
+
+#[test]
+fn a_namespace_gets_a_bounded_number_of_sets_and_takes_none_from_another() {
+    let mut lan = Lan::new();
+    let policy = |namespace: &str, rules: usize| {
+        let rule = |number: usize| json!({"from": named(&format!("other{number}"))});
+        let rules: Vec<_> = (0..rules).map(rule).collect();
+        let spec = json!({"policyTypes": ["Ingress"], "ingress": rules});
+        json!({"metadata": {"namespace": namespace, "name": "many"}, "spec": spec})
+    };
+    lan.policies = vec![policy("one", 501), policy("two", 500)];
+    let [compiled, _] = lan.program();
+    assert_eq!(compiled.cut.iter().collect::<Vec<_>>(), ["one"]);
+    // The first two pods are of the namespace `one`, and have other named ports.
+    let rules = [0, 1, 2].map(|pod| {
+        let guard = &compiled.rules.pods[&lan.pods[pod].addresses[0]];
+        guard.ingress.as_ref().map(|rules| rules.len())
+    });
+    assert_eq!(rules, [Some(500), Some(0), Some(500)]);
+}

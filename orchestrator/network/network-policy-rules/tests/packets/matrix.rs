@@ -1,0 +1,220 @@
+//! Policies drawn by chance: every pod tries every other, a stranger and a node, at each port, by each protocol, in both families.
+//!
+//! One matrix follows the other on the same nodes, and datagrams keep their ports: so every change between two is tried as well, and
+//! what an earlier one has let through.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use podium_network_policy::{Party, Policy, Protocol, judge};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
+use serde_json::{Value, json};
+
+use crate::lan::{Lan, STRANGER, both, listen, machine, send, senders};
+use crate::model::{PORTS, PROTOCOLS, World, namespace_of};
+use crate::namespace::Namespace;
+
+/// In the gate; `PODIUM_MATRICES` asks for so many others.
+const MATRICES: u64 = 12;
+const CLIENT_PORT: u16 = 40_000;
+
+/// A server's address, the place of a protocol in [`PROTOCOLS`], and a port.
+type Target = (IpAddr, usize, u16);
+
+/// One who listens everywhere, and can send.
+struct Host {
+    addresses: [IpAddr; 2],
+    streams: [TcpListener; 3],
+    datagrams: [UdpSocket; 3],
+    client: UdpSocket,
+    /// Raw, one for each family: a kernel need not speak SCTP to filter it.
+    sctp: [OwnedFd; 2],
+}
+
+impl Host {
+    fn new(at: &Namespace, addresses: [IpAddr; 2]) -> Self {
+        let stream = |port: u16| {
+            let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("listen");
+            listener.set_nonblocking(true).expect("without waiting");
+            listener
+        };
+        let (streams, sctp) = at.run(|| {
+            (PORTS.map(stream), addresses.map(|it| socket(it, SocketType::RAW, ipproto::SCTP)))
+        });
+        Self {
+            addresses,
+            streams,
+            datagrams: PORTS.map(|port| listen(at, port)),
+            client: listen(at, CLIENT_PORT),
+            sctp,
+        }
+    }
+
+    /// Begins a connection; one of TCP goes on as long as what this gives is kept. Called inside the host's namespace.
+    fn knock(&self, (address, protocol, port): Target) -> Option<OwnedFd> {
+        match PROTOCOLS[protocol] {
+            "TCP" => {
+                let stream = socket(address, SocketType::STREAM, ipproto::TCP);
+                let begun = rustix::net::connect(&stream, &SocketAddr::new(address, port));
+                assert!(
+                    matches!(begun, Ok(()) | Err(rustix::io::Errno::INPROGRESS)),
+                    "{address}: {begun:?}"
+                );
+                return Some(stream);
+            }
+            "UDP" => send(&self.client, address, port),
+            _ => {
+                let socket = &self.sctp[usize::from(address.is_ipv6())];
+                rustix::net::sendto(
+                    socket,
+                    &init(port),
+                    SendFlags::empty(),
+                    &SocketAddr::new(address, 0),
+                )
+                .expect("send");
+            }
+        }
+        None
+    }
+
+    /// Where it was reached since the last time.
+    fn reached(&self) -> Vec<Target> {
+        let at = |from: IpAddr| self.addresses[usize::from(from.to_canonical().is_ipv6())];
+        let mut reached = Vec::new();
+        for (index, port) in PORTS.into_iter().enumerate() {
+            let accepted = std::iter::from_fn(|| self.streams[index].accept().ok());
+            reached.extend(accepted.map(|(_, from)| (at(from.ip()), 0, port)));
+            reached.extend(
+                senders(&self.datagrams[index]).into_iter().map(|from| (at(from), 1, port)),
+            );
+        }
+        // In IPv4, its header comes along.
+        for ((socket, address), header) in self.sctp.iter().zip(self.addresses).zip([20, 0]) {
+            let mut packet = [0; 128];
+            while rustix::net::recv(socket, &mut packet[..], RecvFlags::empty()).is_ok() {
+                let is_init = packet[header + 12] == 1;
+                reached.extend(is_init.then(|| {
+                    (address, 2, u16::from_be_bytes([packet[header + 2], packet[header + 3]]))
+                }));
+            }
+        }
+        reached
+    }
+}
+
+fn socket(like: IpAddr, kind: SocketType, protocol: rustix::net::Protocol) -> OwnedFd {
+    let family = if like.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    rustix::net::socket_with(family, kind, SocketFlags::NONBLOCK, Some(protocol)).expect("a socket")
+}
+
+/// The first packet of an association (RFC 9260, 3.3.2).
+fn init(port: u16) -> Vec<u8> {
+    let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
+    let mut packet =
+        [&CLIENT_PORT.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
+    let sum = crc32c::crc32c(&packet);
+    packet[8..12].copy_from_slice(&sum.to_le_bytes());
+    packet
+}
+
+/// What `podium path` would say.
+fn verdict(
+    lan: &Lan,
+    policies: &[Policy],
+    client: IpAddr,
+    (server, protocol, port): Target,
+) -> bool {
+    let party = |address| match lan.pods.iter().position(|pod| pod.addresses.contains(&address)) {
+        Some(number) => {
+            let namespace = json!({"metadata": {"labels": *lan.namespaces[namespace_of(number)]}});
+            Party::pod(&lan.pods[number].object, &namespace, address)
+        }
+        None => Party::address(address),
+    };
+    let protocol = Protocol::named(PROTOCOLS[protocol]).expect("a protocol");
+    judge(policies, &party(client), &party(server), protocol, port).passes()
+}
+
+/// Gives how many connections were allowed, and how many were not.
+fn try_all(lan: &Lan, hosts: &[Host], world: &World, seed: u64) -> (usize, usize) {
+    let policies: Vec<_> = lan.policies.iter().map(Policy::of).collect();
+    let each =
+        |address| (0..PROTOCOLS.len()).flat_map(move |it| PORTS.map(|port| (address, it, port)));
+    let targets: Vec<Target> =
+        hosts.iter().flat_map(|host| host.addresses).flat_map(each).collect();
+    let mut passed = 0;
+    for (pod, host) in lan.pods.iter().zip(hosts) {
+        let from = |target: &Target| pod.addresses[usize::from(target.0.is_ipv6())];
+        let allowed = |it: &Target| world.allows(from(it), it.0, it.1, it.2);
+        let expected: BTreeSet<Target> = targets.iter().copied().filter(allowed).collect();
+        let under_way: Vec<_> =
+            pod.namespace.run(|| targets.iter().map(|it| host.knock(*it)).collect());
+        // A handshake is three ways.
+        (0..3).for_each(|_| lan.settle());
+        drop(under_way);
+        let reached: BTreeSet<Target> = hosts.iter().flat_map(Host::reached).collect();
+        let misjudged =
+            targets.iter().filter(|it| verdict(lan, &policies, from(it), **it) != allowed(it));
+        let wrong = [
+            reached.difference(&expected).collect::<Vec<_>>(),
+            expected.difference(&reached).collect(),
+            misjudged.collect(),
+        ];
+        assert!(
+            wrong.iter().all(Vec::is_empty),
+            "seed {seed}, from {:?}: forbidden and passed, allowed and dropped, judged otherwise: {wrong:?}\npods {:?}, namespaces {:?}\n{}",
+            pod.addresses,
+            world.pods,
+            world.namespaces,
+            Value::from(world.policies()),
+        );
+        passed += expected.len();
+    }
+    (passed, lan.pods.len() * targets.len() - passed)
+}
+
+#[test]
+fn all_pairs_of_pods_do_what_a_model_of_the_policies_says() {
+    let seeds = match std::env::var("PODIUM_MATRICES") {
+        Ok(count) => {
+            let first = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_secs() * 1_000_000;
+            let first =
+                std::env::var("PODIUM_SEED").map_or(first, |it| it.parse().expect("a seed"));
+            first..first + count.parse::<u64>().expect("a number of matrices")
+        }
+        Err(_) => 0..MATRICES,
+    };
+    let mut lan = Lan::new();
+    let pods = lan.pods.iter().map(|pod| Host::new(&pod.namespace, pod.addresses));
+    let others = [(&lan.stranger, STRANGER), (&lan.nodes[0].namespace, machine(0))];
+    let hosts: Vec<Host> =
+        pods.chain(others.map(|(at, address)| Host::new(at, both(address)))).collect();
+    let addresses: Vec<_> = lan.pods.iter().map(|pod| pod.addresses.to_vec()).collect();
+    let (mut passed, mut dropped) = (0, 0);
+    for seed in seeds.clone() {
+        let world = World::draw(seed, &addresses, [STRANGER, machine(0)].map(both).as_flattened());
+        for (pod, labels) in lan.pods.iter_mut().zip(&world.pods) {
+            pod.object["metadata"]["labels"] = json!(labels);
+        }
+        for (name, labels) in &world.namespaces {
+            let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+            lan.namespaces.insert((*name).into(), Arc::new(labels.collect()));
+        }
+        lan.policies = world.policies();
+        if seed % 5 == 4 {
+            lan.nodes[0].restart();
+        }
+        lan.program();
+        let (yes, no) = try_all(&lan, &hosts, &world, seed);
+        (passed, dropped) = (passed + yes, dropped + no);
+    }
+    println!(
+        "matrices {seeds:?}: {passed} connections passed and {dropped} were dropped, as the model says"
+    );
+    assert!(
+        seeds.count() < 10 || (passed > dropped / 10 && dropped > passed / 10),
+        "the matrices say little"
+    );
+}

@@ -1,0 +1,244 @@
+//! The node's own filter, and what policies mean for the node itself.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
+
+use podium_dataplane::filter::Reason;
+use podium_dataplane::overlay::{OverlayMode, VXLAN_PORT};
+use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceTable};
+use podium_link::Cidr;
+use podium_network_policy::{Labels, METADATA_LABEL};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use serde_json::{Value, json};
+
+use crate::changes::{named, only_from};
+use crate::lan::{
+    API_PORT, DNS, DOOR, GATEWAY_USER, Lan, Node, STRANGER, both, configure, listen, machine, send,
+};
+use crate::namespace::Namespace;
+
+const SERVICE: [u8; 4] = [10, 96, 0, 50];
+
+/// Whether a connection of TCP is made.
+fn connects(lan: &Lan, from: &Namespace, to: &Namespace, server: SocketAddr) -> bool {
+    let listener =
+        to.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, server.port()))).expect("listen");
+    listener.set_nonblocking(true).expect("without waiting");
+    let family = if server.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let client = from
+        .run(|| rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::NONBLOCK, None));
+    let client = TcpStream::from(client.expect("a socket"));
+    let _under_way = rustix::net::connect(&client, &server);
+    (0..3).for_each(|_| lan.settle());
+    listener.accept().is_ok()
+}
+
+/// The first node leads port 80 of these addresses to the first pod.
+fn publish(lan: &mut Lan, addresses: &[[u8; 4]]) {
+    let row = |(address, pod): (IpAddr, IpAddr)| {
+        (
+            ServiceAddress { address, protocol: Protocol::Udp, port: 80 },
+            [Endpoint { address: pod, port: 80 }].into_iter().collect(),
+        )
+    };
+    let table: ServiceTable = addresses
+        .iter()
+        .flat_map(|it| both(*it).into_iter().zip(lan.pods[0].addresses))
+        .map(row)
+        .collect();
+    let Node { namespace, dataplane, .. } = &mut lan.nodes[0];
+    namespace.run(|| dataplane.apply_services(&table)).expect("services");
+}
+
+fn egress(rules: &Value) -> Value {
+    json!({"policyTypes": ["Egress"], "egress": rules})
+}
+
+#[test]
+fn a_stranger_reaches_published_ports_and_no_address_of_a_pod_or_service() {
+    let mut lan = Lan::new();
+    publish(&mut lan, &[SERVICE, DOOR]);
+    let reaches =
+        |lan: &Lan, address| lan.passes(&lan.stranger, &lan.pods[0].namespace, address, 80);
+    for (family, stranger) in both(STRANGER).into_iter().enumerate() {
+        for address in [lan.pods[0].addresses[family], both(SERVICE)[family]] {
+            assert!(!reaches(&lan, address), "{address}");
+            assert!(lan.nodes[0].has_dropped(stranger, address, 80, Reason::Stranger));
+        }
+        assert!(reaches(&lan, both(DOOR)[family]));
+    }
+    assert!(!lan.passes(&lan.stranger, &lan.nodes[0].namespace, DNS.into(), 53));
+    // Policies see who has come by a published port.
+    lan.enforce(&only_from(&json!([{"ipBlock": {"cidr": "192.0.2.0/24"}}])));
+    assert_eq!(both(DOOR).map(|it| reaches(&lan, it)), [true, false]);
+}
+
+#[test]
+fn policies_judge_the_endpoint_of_a_service_and_keep_no_pod_from_itself() {
+    let mut lan = Lan::new();
+    publish(&mut lan, &[SERVICE]);
+    lan.enforce(&only_from(&named("pod1")));
+    for address in both(SERVICE) {
+        let reach = [0, 1, 2]
+            .map(|from| lan.passes(&lan.pods[from].namespace, &lan.pods[0].namespace, address, 80));
+        assert_eq!(reach, [true, true, false], "{address}");
+    }
+}
+
+#[test]
+fn a_pod_sends_from_its_own_address_only() {
+    let lan = Lan::new();
+    let (liar, server) = (&lan.pods[2].namespace, listen(&lan.pods[0].namespace, 80));
+    for (stolen, to) in [lan.pods[1].addresses, both([198, 51, 100, 1])]
+        .concat()
+        .into_iter()
+        .zip(lan.pods[0].addresses.repeat(2))
+    {
+        liar.run(|| configure("eth0", &[Cidr::new(stolen, 128)]));
+        send(&liar.run(|| UdpSocket::bind((stolen, 0))).expect("bind"), to, 80);
+        assert_eq!(lan.arrived(&server), [] as [IpAddr; 0]);
+        assert!(lan.nodes[0].has_dropped(stolen, to, 80, Reason::Source));
+    }
+}
+
+#[test]
+fn vxlan_is_taken_from_nodes_alone_and_pods_from_no_other_link() {
+    let mut lan = Lan::new();
+    lan.nodes.iter_mut().for_each(|node| node.surroundings.overlay = OverlayMode::Vxlan);
+    lan.program();
+    let node = &lan.nodes[0].namespace;
+    for address in both(machine(0)) {
+        // The last one's packets would come with its node's address.
+        let senders = [
+            &lan.nodes[1].namespace,
+            &lan.stranger,
+            &lan.pods[0].namespace,
+            &lan.pods[3].namespace,
+        ];
+        assert_eq!(
+            senders.map(|from| lan.passes(from, node, address, VXLAN_PORT)),
+            [true, false, false, false]
+        );
+    }
+    assert!(!lan.passes(
+        &lan.pods[3].namespace,
+        &lan.pods[0].namespace,
+        lan.pods[0].addresses[0],
+        80
+    ));
+}
+
+#[test]
+fn what_is_for_pods_goes_by_the_tunnel_alone_and_the_tunnel_not_through_itself() {
+    let mut lan = Lan::new();
+    // Its routes stay those of the LAN, as a stranger's advertisement would make them.
+    lan.nodes[0].surroundings.overlay = OverlayMode::Vxlan;
+    lan.program();
+    let (node, near, far) = (&lan.nodes[0].namespace, &lan.pods[0], &lan.pods[3]);
+    for address in far.addresses {
+        assert!(!lan.passes(&near.namespace, &far.namespace, address, 80));
+    }
+    for address in near.addresses {
+        assert!(lan.passes(node, &near.namespace, address, 80));
+        // What the sender's own kernel drops is an error to it.
+        assert!(listen(node, VXLAN_PORT).send_to(&[0], (address, 80)).is_err());
+    }
+}
+
+#[test]
+fn metadata_services_are_for_nodes_and_for_namespaces_that_are_labelled() {
+    let mut lan = Lan::new();
+    for service in ["169.254.169.254", "fd00:ec2::254"] {
+        let service: IpAddr = service.parse().expect("an address");
+        lan.give_stranger(service);
+        let asks = |lan: &Lan, from, port| {
+            connects(lan, from, &lan.stranger, SocketAddr::new(service, port))
+        };
+        assert!(asks(&lan, &lan.nodes[0].namespace, 80));
+        assert_eq!([80, 53].map(|port| asks(&lan, &lan.pods[0].namespace, port)), [false, true]);
+    }
+    lan.namespaces
+        .insert("one".into(), Arc::new(Labels::from([(METADATA_LABEL.into(), "allow".into())])));
+    lan.program();
+    let asks = |pod: usize| {
+        connects(&lan, &lan.pods[pod].namespace, &lan.stranger, ([169, 254, 169, 254], 80).into())
+    };
+    assert_eq!([asks(0), asks(2)], [true, false]);
+}
+
+#[test]
+fn copies_of_volumes_are_reached_by_nodes_and_by_no_pod() {
+    let lan = Lan::new();
+    let (pod, other) = (&lan.pods[0], &lan.pods[2]);
+    for (number, node) in lan.nodes.iter().enumerate() {
+        let address = podium_dataplane::node_address(node.surroundings.node_pods[0]);
+        let asks = |from, port| connects(&lan, from, &node.namespace, (address, port).into());
+        assert_eq!([4420, 4421].map(|port| asks(&pod.namespace, port)), [false, true]);
+        assert!(asks(&lan.nodes[1 - number].namespace, 4420));
+    }
+    assert!(connects(&lan, &pod.namespace, &other.namespace, (other.addresses[0], 4420).into()));
+}
+
+#[test]
+fn the_usual_rules_for_names_and_for_the_api_mean_the_node_itself() {
+    let mut lan = Lan::new();
+    let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
+    let kube_dns = json!({"namespaceSelector": system, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
+    for (rule, udp, tcp, api) in [
+        (json!({"to": [kube_dns], "ports": [{"protocol": "UDP", "port": 53}]}), true, false, false),
+        (json!({"to": [{"namespaceSelector": {}}]}), true, true, false),
+        (json!({"ports": [{"port": 53}]}), false, true, false),
+        (json!({"ports": [{"protocol": "UDP", "port": "dns"}]}), true, false, false),
+        (json!({"to": [{"ipBlock": {"cidr": "10.96.0.10/32"}}]}), true, true, false),
+        (json!({"to": [{"podSelector": {}}]}), false, false, false),
+        (
+            json!({"to": [{"ipBlock": {"cidr": "10.77.0.2/32"}}], "ports": [{"port": API_PORT}]}),
+            false,
+            false,
+            true,
+        ),
+    ] {
+        lan.enforce(&egress(&json!([rule])));
+        let (pod, node) = (&lan.pods[0].namespace, &lan.nodes[0].namespace);
+        let by_tcp = |server: ([u8; 4], u16)| connects(&lan, pod, node, server.into());
+        let found = (
+            lan.passes(pod, node, DNS.into(), 53),
+            by_tcp((DNS, 53)),
+            by_tcp(([10, 244, 0, 1], API_PORT)),
+        );
+        assert_eq!(found, (udp, tcp, api), "{rule}");
+    }
+}
+
+#[test]
+fn its_own_node_reaches_a_pod_and_gateways_do_as_pods_of_kube_system() {
+    let mut lan = Lan::new();
+    lan.enforce(&json!({"policyTypes": ["Ingress", "Egress"]}));
+    let pod = |lan: &Lan, from: usize| {
+        lan.pods[0].addresses.map(|it| {
+            connects(lan, &lan.nodes[from].namespace, &lan.pods[0].namespace, (it, 80).into())
+        })
+    };
+    assert_eq!([pod(&lan, 0), pod(&lan, 1)], [[true; 2], [false; 2]]);
+    let gateways = |lan: &Lan| {
+        let server = listen(&lan.pods[0].namespace, 80);
+        for node in &lan.nodes {
+            node.namespace.run(|| {
+                rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(GATEWAY_USER))
+                    .expect("another user");
+                let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).expect("bind");
+                // What the sender's own kernel drops is an error to it.
+                lan.pods[0]
+                    .addresses
+                    .into_iter()
+                    .for_each(|it| drop(socket.send_to(&[0], (it, 80))));
+            });
+        }
+        lan.arrived(&server)
+    };
+    assert_eq!(gateways(&lan), [] as [IpAddr; 0]);
+    let labels = json!({"matchLabels": {"app.kubernetes.io/name": "podium-gateway"}});
+    lan.enforce(&only_from(&json!([{"namespaceSelector": {}, "podSelector": labels}])));
+    assert_eq!(gateways(&lan), [both([10, 244, 0, 0]), both([10, 244, 1, 0])].concat());
+    assert_eq!(pod(&lan, 1), [false; 2], "another node is not its gateway");
+}

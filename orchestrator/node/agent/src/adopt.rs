@@ -1,0 +1,141 @@
+//! What an earlier run of the node program, or an earlier boot, left on this node.
+//!
+//! Found before the first change is taken: records on disk, and shims that still run. A shim that does not answer is
+//! dead or as good as dead; its pod is killed whole here, once, so that nothing of it runs twice later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_pod_lifecycle::{
+    ContainerRecord, Instance, InstanceState, PodRecord, PodRecordV1, Remains, Sandbox,
+};
+use podium_shim_protocol::{self as protocol};
+use podium_types::k8s::api::core::v1::Pod;
+
+use crate::cgroup;
+use crate::config::AgentConfig;
+use crate::host::Host;
+use crate::interface::PodRef;
+use crate::pod::runtime::{PodRuntime, Running};
+use crate::records;
+use crate::sandbox::{self, describe};
+use crate::shim::{Shim, Subscription};
+
+/// One pod as it was found.
+pub(crate) struct Found {
+    pub(crate) record: Option<PodRecord>,
+    /// How its shim is, and its changes from then on; `None` if there is none that answers.
+    pub(crate) shim: Option<(protocol::PodStatus, Subscription)>,
+    /// The shim's folder is there: it ran in this boot.
+    pub(crate) this_boot: bool,
+}
+
+/// Looks for everything that is left of pods.
+pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, Found>> {
+    let mut records: BTreeMap<_, _> = records::scan(&config.state_dir)?.into_iter().collect();
+    let shims = folders(&config.run_dir)?;
+    let uids: BTreeSet<String> = records.keys().chain(&shims).cloned().collect();
+    let mut found = BTreeMap::new();
+    for uid in uids {
+        let dir = config.shim_dir(&uid);
+        let this_boot = shims.contains(&uid) && dir.join("containers").exists();
+        let shim = match Shim::at(&dir).subscribe().await {
+            Ok(answer) if answer.0.uid == uid => Some(answer),
+            Ok(_) | Err(_) => {
+                kill_remains(config, &uid);
+                None
+            }
+        };
+        let record = records.remove(&uid).flatten();
+        found.insert(uid, Found { record, shim, this_boot });
+    }
+    Ok(found)
+}
+
+fn kill_remains(config: &AgentConfig, uid: &str) {
+    if let Err(error) = cgroup::kill(&config.pod_cgroup_path(uid)) {
+        tracing::warn!(
+            pod = uid,
+            error = describe(&error),
+            "what a dead shim left cannot be killed"
+        );
+    }
+}
+
+/// What a found pod goes on with: what carries out its commands, what its node has to know of it, and what its shim says
+/// from now on. `pod` is its object, if the API has one.
+pub(crate) fn take_over(
+    host: &Arc<Host>,
+    uid: &str,
+    pod: Option<Arc<Pod>>,
+    found: Found,
+) -> (Arc<PodRuntime>, Remains, Option<Subscription>) {
+    let record = found.record.clone().unwrap_or_else(|| blank_record(uid, pod.as_deref()));
+    let pod = pod.unwrap_or_else(|| Arc::new(record.object()));
+    let PodRecordV1 { addresses, containers, .. } = record.clone().into_latest();
+    let images = containers.into_iter().filter_map(|(name, it)| Some((name, it.image?.id)));
+    let shim_pid = found.shim.as_ref().map(|(status, _)| status.pid);
+    let running = Running { addresses, shim_pid, image_ids: images.collect() };
+    let runtime = Arc::new(PodRuntime::new(Arc::clone(host), pod, running));
+    let found = Found { record: Some(record.clone()), ..found };
+    let sandbox = sandbox_of(&runtime, &found);
+    (runtime, (record, sandbox), found.shim.map(|(_, subscription)| subscription))
+}
+
+/// The record of a pod whose own was damaged: nothing is known, so its sandbox is made anew.
+fn blank_record(uid: &str, pod: Option<&Pod>) -> PodRecord {
+    let PodRef { namespace, name, .. } = pod.map(PodRef::of).unwrap_or_default();
+    let uid = uid.to_owned();
+    PodRecord::V1(PodRecordV1 { uid, namespace, name, ..PodRecordV1::default() })
+}
+
+/// The sandbox in the words of the pod's lifecycle; `None` means that its boot is over.
+fn sandbox_of(runtime: &PodRuntime, found: &Found) -> Option<Sandbox> {
+    if let Some((status, _)) = &found.shim {
+        let instances = status.containers.iter().map(|container| {
+            let instance =
+                Instance { container: container.name.clone(), attempt: container.attempt };
+            let state = match &container.state {
+                protocol::ContainerState::Created { .. } => InstanceState::Created,
+                protocol::ContainerState::Running { started_at, .. } => {
+                    InstanceState::Running { started_at: sandbox::timestamp(*started_at) }
+                }
+                protocol::ContainerState::Exited(record) => {
+                    InstanceState::Exited(runtime.exit_of(&instance, record))
+                }
+            };
+            (instance, state)
+        });
+        return Some(Sandbox { alive: true, instances: instances.collect() });
+    }
+    if !found.this_boot {
+        return None;
+    }
+    let record = found.record.clone()?.into_latest();
+    let recorded = |(container, record): (&String, &ContainerRecord)| {
+        let instance = Instance { container: container.clone(), attempt: record.running? };
+        let exit = sandbox::recorded_exit(&runtime.dir(), &instance.id())?;
+        let exit = runtime.exit_of(&instance, &exit);
+        Some((instance, InstanceState::Exited(exit)))
+    };
+    Some(Sandbox {
+        alive: false,
+        instances: record.containers.iter().filter_map(recorded).collect(),
+    })
+}
+
+fn folders(path: &Path) -> io::Result<BTreeSet<String>> {
+    let entries = match fs::read_dir(path) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        Err(error) => return Err(error),
+    };
+    let mut names = BTreeSet::new();
+    for entry in entries {
+        names.extend(entry?.file_name().into_string());
+    }
+    Ok(names)
+}

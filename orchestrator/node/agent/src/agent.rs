@@ -1,0 +1,374 @@
+//! The agent as the rest of the node has it: changes in, facts about the node and streams of its pods out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use podium_pod_lifecycle::{Instance, NodePods, Refusal};
+use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kind::resources;
+use podium_types::kinds::metrics::summary::{Depth, Summary};
+use thiserror::Error;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+
+use crate::adopt::{self, Found};
+use crate::certificates;
+use crate::cgroup;
+use crate::claims::driver::DriverError;
+use crate::config::AgentConfig;
+use crate::evictions;
+use crate::host::{AgentEnv, Host};
+use crate::http::dial_error;
+use crate::interface::{Change, PodRef};
+use crate::logs::{self, LogError, LogOptions, LogStream};
+use crate::node::{self, Capacity, NodeFacts};
+use crate::pod::runtime::PodRuntime;
+use crate::pod::spec;
+use crate::pods::Pods;
+use crate::ports;
+use crate::sandbox::describe;
+use crate::streams::{self, ExecOptions, ExecSession, StreamError};
+use crate::tokens;
+use crate::usage::Gauge;
+use crate::usage::census::Census;
+
+/// Why the agent cannot work on this node.
+#[derive(Debug, Error)]
+pub enum AgentError {
+    /// A folder cannot be used.
+    #[error("cannot {action} {}", path.display())]
+    Folder {
+        /// What was being done.
+        action: &'static str,
+        /// To which folder.
+        path: PathBuf,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// The control groups cannot be used.
+    #[error("cannot prepare the control groups of pods: {0}")]
+    ControlGroups(String),
+}
+
+/// The agent of one node. Clones are handles to the same agent.
+#[derive(Clone)]
+pub struct Agent {
+    host: Arc<Host>,
+    pods: Arc<Pods>,
+    gauge: Arc<Gauge>,
+    /// What was found at the start, until the first list of pods takes it.
+    found: Arc<Mutex<Option<BTreeMap<String, Found>>>>,
+}
+
+impl Agent {
+    /// Prepares the node and finds what earlier runs left. Pods that run go on running; nothing is started yet.
+    ///
+    /// # Errors
+    /// When the node cannot run pods at all.
+    pub async fn start(config: AgentConfig, env: AgentEnv) -> Result<Self, AgentError> {
+        for path in [&config.run_dir, &config.state_dir, &config.log_dir] {
+            std::fs::create_dir_all(path).map_err(|source| AgentError::Folder {
+                action: "make",
+                path: path.clone(),
+                source,
+            })?;
+        }
+        let mut capacity = Capacity::observe(&config.state_dir);
+        capacity
+            .limit_pods(&config)
+            .map_err(|error| AgentError::ControlGroups(describe(&error)))?;
+        let found = adopt::scan(&config).await.map_err(|source| AgentError::Folder {
+            action: "look through",
+            path: config.state_dir.clone(),
+            source,
+        })?;
+        let (tell, news) = mpsc::unbounded_channel();
+        let host = Arc::new(Host::new(config, env, capacity, tell));
+        host.claims.open().map_err(|source| AgentError::Folder {
+            action: "wait for drivers in",
+            path: host.config.kubelet_dir.clone(),
+            source,
+        })?;
+        let pods = Pods::start(Arc::clone(&host));
+        tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        tokio::spawn(certificates::watch(news, Arc::downgrade(&pods)));
+        let gauge = Gauge::start(Arc::clone(&host), Arc::downgrade(&pods));
+        Ok(Self { host, pods, gauge, found: Arc::new(Mutex::new(Some(found))) })
+    }
+
+    /// Takes changes until there are no more. The first one has to be [`Change::AllPods`].
+    pub async fn run(&self, mut changes: mpsc::Receiver<Change>) {
+        while let Some(change) = changes.recv().await {
+            self.take(change).await;
+        }
+    }
+
+    /// Takes one change.
+    pub async fn take(&self, change: Change) {
+        match change {
+            Change::AllPods(pods) => self.take_all(pods).await,
+            Change::Pod(pod) => self.pods.desire(pod),
+            Change::PodRemoved { namespace, name } => {
+                self.pods.decide(|node, now, out| node.remove(now, &namespace, &name, out));
+            }
+            Change::ConfigMap { namespace, name } => self.pods.decide(|node, now, out| {
+                node.refresh(now, &namespace, |known| known.config_maps.contains(&name), out);
+            }),
+            Change::Secret { namespace, name } => {
+                self.pods.decide(|node, now, out| {
+                    node.refresh(now, &namespace, |known| known.secrets.contains(&name), out);
+                });
+                self.host.claims.notice(&ObjectKey::new(resources::SECRETS, namespace, name));
+            }
+            Change::Storage(key) => self.host.claims.notice(&key),
+            Change::TrustBundles => self.pods.decide(NodePods::refresh_trust),
+        }
+    }
+
+    async fn take_all(&self, pods: Vec<Arc<Pod>>) {
+        // No holder of the lock can leave it half changed.
+        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(found) = &found {
+            self.reconcile_network(&pods, found).await;
+            // A pod has its folder before it asks for a volume, and until it has given all back.
+            self.host.claims.take_over(|uid| found.contains_key(uid));
+        }
+        self.pods.list(pods, found.unwrap_or_default());
+    }
+
+    async fn reconcile_network(&self, pods: &[Arc<Pod>], found: &BTreeMap<String, Found>) {
+        let known =
+            |name: &PodRef| found.get(&name.uid).is_some_and(|found| found.record.is_some());
+        let keep: Vec<PodRef> = pods.iter().map(|pod| PodRef::of(pod)).filter(known).collect();
+        if let Err(error) = self.host.env.network.reconcile(&keep).await {
+            tracing::error!(%error, "the pod network is not reconciled");
+        }
+    }
+
+    /// Stops all pods in order, each with its grace but none longer than the limit, and returns how many are still not
+    /// at rest a little after it. Pods keep their objects and run again when the node does.
+    pub async fn shutdown(&self, limit: Duration) -> usize {
+        const SLACK: Duration = Duration::from_secs(10);
+        self.pods.decide(|node, now, out| node.stop(now, limit, out));
+        self.host.claims.stop();
+        let restless = self.pods.rest(limit.saturating_add(SLACK)).await;
+        for pod in &restless {
+            tracing::warn!(%pod, "the pod did not stop in time");
+        }
+        restless.len()
+    }
+
+    /// Ends all pods that have a volume, for good, and takes it from them. When this succeeds, each of their processes has been sent
+    /// SIGKILL, and none is started on the volume as it is open now. Blocks, but neither for the API nor for the volume; the
+    /// caller is in the runtime's context.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
+        self.host.claims.fence((driver, handle), |uid| {
+            let message = format!("The pod was killed to fence its volume {handle}: {why}.");
+            self.pods.evict(uid, Refusal { reason: "VolumeFenced".to_owned(), message });
+            let killed = cgroup::kill(&self.host.config.pod_cgroup_path(uid));
+            killed.map_err(|error| DriverError(describe(&error)))
+        })
+    }
+
+    /// What the node's status says of the machine.
+    pub async fn node_facts(&self) -> NodeFacts {
+        let host = &self.host;
+        let images = host.env.images.list().await;
+        node::facts(&host.capacity, &host.config, images, host.disk_is_short())
+    }
+
+    /// Whether pods should stay away from the node's disk: that part of [`Agent::node_facts`], for a single system call.
+    #[must_use]
+    pub fn disk_is_short(&self) -> bool {
+        self.host.disk_is_short()
+    }
+
+    /// Says which addresses the node has now: at most one of each family, the primary first.
+    pub fn move_to(&self, addresses: Vec<std::net::IpAddr>) {
+        if self.host.addresses.send_replace(addresses.clone()) != addresses {
+            self.pods.decide(|node, now, out| node.move_to(now, addresses, out));
+        }
+    }
+
+    /// What the node and its pods use.
+    ///
+    /// # Errors
+    /// When the program is ending.
+    pub async fn usage(&self, depth: Depth) -> io::Result<Summary> {
+        Ok(Arc::clone(&self.gauge).summary(depth).await?)
+    }
+
+    /// The pods that hold something of the node.
+    #[must_use]
+    pub fn residents(&self) -> Vec<crate::PodRef> {
+        self.pods.residents().into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// What it was started with.
+    #[must_use]
+    pub fn config(&self) -> &AgentConfig {
+        &self.host.config
+    }
+
+    /// What runs here, for metrics. Blocks for microseconds for each pod, and for a second at most for drivers of volumes.
+    #[must_use]
+    pub fn census(&self) -> Census {
+        self.gauge.census()
+    }
+
+    /// References of the images that pods of this node use or are about to. `None` until all pods are known: nothing can be
+    /// taken for unused before.
+    #[must_use]
+    pub fn images_in_use(&self) -> Option<BTreeSet<String>> {
+        self.pods.images_in_use()
+    }
+
+    /// Opens a container's log.
+    ///
+    /// # Errors
+    /// When there is no such log, in the words of the API.
+    pub async fn logs(
+        &self,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+        options: LogOptions,
+    ) -> Result<LogStream, LogError> {
+        let runtime = self.pods.find(namespace, pod).ok_or(LogError::NoPod)?;
+        if spec::container(&runtime.pod(), container).is_none() {
+            return Err(LogError::NoContainer(container.to_owned(), pod.to_owned()));
+        }
+        let Some(newest) = self.pods.newest_attempt(&runtime.name, container) else {
+            let reason = spec::waiting_reason(&runtime.pod(), container);
+            return Err(LogError::NotStarted(container.to_owned(), pod.to_owned(), reason));
+        };
+        let attempt = if options.previous { newest.checked_sub(1) } else { Some(newest) };
+        let gone = || LogError::NoPrevious(container.to_owned(), pod.to_owned());
+        let instance =
+            Instance { container: container.to_owned(), attempt: attempt.ok_or_else(gone)? };
+        let log = runtime.log(&instance);
+        if options.previous && !log.exists() {
+            return Err(gone());
+        }
+        Ok(logs::open(log, options, self.watch_end(&runtime.name, instance)))
+    }
+
+    /// Opens a log of the last pod of this name that was deleted; it is empty if this node keeps none.
+    ///
+    /// # Errors
+    /// When it is not clear which container is meant.
+    pub async fn deleted_logs(
+        &self,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+        options: LogOptions,
+    ) -> Result<LogStream, LogError> {
+        let (shelf, wanted) = (self.host.config.kept_log_dir(), options.clone());
+        let [namespace, pod, container] = [namespace, pod, container].map(str::to_owned);
+        let find = move || logs::kept::find(&shelf, (&namespace, &pod), &container, &wanted);
+        let found = tokio::task::spawn_blocking(find).await.map_err(|error| LogError::Io {
+            path: self.host.config.kept_log_dir(),
+            source: error.into(),
+        })?;
+        Ok(found?.map_or_else(LogStream::empty, |log| logs::open(log, options, Arc::new(|| true))))
+    }
+
+    /// Runs a command in a container.
+    ///
+    /// # Errors
+    /// When the container does not run, or the command cannot be run in it.
+    pub async fn exec(
+        &self,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+        command: Vec<String>,
+        options: ExecOptions,
+    ) -> Result<ExecSession, StreamError> {
+        let (runtime, instance) = self.running(namespace, pod, container)?;
+        streams::exec(&runtime.shim(), &instance.id(), command, options).await
+    }
+
+    /// Joins the standard streams of a container.
+    ///
+    /// # Errors
+    /// When the container does not run.
+    pub async fn attach(
+        &self,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+        options: ExecOptions,
+    ) -> Result<ExecSession, StreamError> {
+        let (runtime, instance) = self.running(namespace, pod, container)?;
+        streams::attach(&runtime.shim(), &instance.id(), options).await
+    }
+
+    /// Connects to a port of a pod.
+    ///
+    /// # Errors
+    /// When the pod does not run, or nobody answers at the port.
+    pub async fn connect(
+        &self,
+        namespace: &str,
+        pod: &str,
+        port: u16,
+    ) -> Result<TcpStream, StreamError> {
+        let runtime = self.pods.find(namespace, pod).ok_or(StreamError::NoPod)?;
+        let network = runtime.network().await?;
+        ports::connect(&network, port).await.map_err(|source| StreamError::Port { port, source })
+    }
+
+    /// Connects to a port at the pod's own address. Of a pod in the node's network that is the node's.
+    ///
+    /// # Errors
+    /// When the pod does not run, or nobody answers there.
+    pub async fn reach(
+        &self,
+        namespace: &str,
+        pod: &str,
+        port: u16,
+    ) -> Result<TcpStream, StreamError> {
+        let runtime = self.pods.find(namespace, pod).ok_or(StreamError::NoPod)?;
+        let network = runtime.network().await?;
+        let address = runtime.address().filter(|address| !address.is_loopback());
+        let address = address.ok_or_else(|| StreamError::NoAddress(pod.to_owned()))?;
+        let address = SocketAddr::new(address, port);
+        let connected = ports::connect_at(&network, address).await;
+        connected.map_err(|error| StreamError::Address(dial_error(address, &error)))
+    }
+
+    fn running(
+        &self,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+    ) -> Result<(Arc<PodRuntime>, Instance), StreamError> {
+        let runtime = self.pods.find(namespace, pod).ok_or(StreamError::NoPod)?;
+        if spec::container(&runtime.pod(), container).is_none() {
+            return Err(StreamError::NoContainer(container.to_owned(), pod.to_owned()));
+        }
+        let instance = self.pods.running_instance(&runtime.name, container);
+        let instance = instance.ok_or_else(|| StreamError::NotRunning(container.to_owned()))?;
+        Ok((runtime, instance))
+    }
+
+    /// Says whether an instance has ended.
+    fn watch_end(&self, pod: &PodRef, instance: Instance) -> Arc<dyn Fn() -> bool + Send + Sync> {
+        let (pods, pod) = (Arc::clone(&self.pods), pod.clone());
+        Arc::new(move || {
+            pods.running_instance(&pod, &instance.container).as_ref() != Some(&instance)
+        })
+    }
+}

@@ -1,0 +1,84 @@
+//! Looks after the node's disk: measures, lets `podium_pod_lifecycle::eviction` decide who has to leave, and tells these pods.
+
+use std::sync::{Arc, PoisonError, Weak};
+use std::time::{Duration, SystemTime};
+
+use podium_pod_lifecycle::eviction::{DiskUsage, Eviction, Evictions, Resident, is_limited};
+use podium_types::k8s::api::core::v1::Pod;
+
+use crate::disk;
+use crate::host::Host;
+use crate::interface::PodRef;
+use crate::logs::kept::{self, Inventory};
+use crate::logs::links;
+use crate::pods::Pods;
+
+/// How often the disk is looked at, as kubelet does.
+const LOOK: Duration = Duration::from_secs(10);
+
+/// Between two looks passes this many times what a look takes, so that measuring takes a small part of a processor and of the disk,
+/// however many files there are.
+const REST: u32 = 10;
+
+/// Goes on as long as there are `pods`.
+pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
+    let mut wait = LOOK;
+    let mut kept = Inventory::default();
+    loop {
+        tokio::time::sleep(wait).await;
+        let Some(pods) = pods.upgrade() else { return };
+        let began = tokio::time::Instant::now();
+        let known = pods.residents();
+        let looking = Arc::clone(&host);
+        let looked = tokio::task::spawn_blocking(move || {
+            let room_bytes = if looking.disk_is_short() { 0 } else { kept::MOST_BYTES };
+            links::sweep(&looking.config.log_dir);
+            kept.sweep(&looking.config.kept_log_dir(), SystemTime::now(), room_bytes);
+            (kept, look(&looking, known))
+        });
+        // A look that was broken off is made again.
+        let (swept, evictions) = looked.await.unwrap_or_default();
+        kept = swept;
+        for Eviction { uid, verdict } in evictions {
+            tracing::warn!(pod = uid, message = verdict.message, "a pod has to leave for the disk");
+            pods.evict(&uid, verdict);
+        }
+        wait = LOOK.max(began.elapsed().saturating_mul(REST));
+    }
+}
+
+/// Measures, and decides. Blocks.
+fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
+    let disk = match disk::observe(&host.config.state_dir) {
+        Ok(disk) => disk,
+        Err(error) => {
+            tracing::warn!(%error, "the node's disk cannot be looked at");
+            return Vec::new();
+        }
+    };
+    let measured: Vec<(Arc<Pod>, DiskUsage)> = pods
+        .into_iter()
+        .map(|(name, pod)| {
+            let wanted = disk.is_short() || is_limited(&pod);
+            let usage =
+                if wanted { disk::usage_of(&host.config, &name) } else { DiskUsage::default() };
+            (pod, usage)
+        })
+        .collect();
+    let residents: Vec<_> = measured.iter().map(|(pod, usage)| Resident { pod, usage }).collect();
+    host.evictions(|evictions| evictions.decide(host.now().monotonic, disk, &residents))
+}
+
+impl Host {
+    /// Whether pods should stay away from the node's disk.
+    pub(crate) fn disk_is_short(&self) -> bool {
+        let now = self.now().monotonic;
+        disk::observe(&self.config.state_dir).is_ok_and(|disk| disk.is_short())
+            || self.evictions(|evictions| evictions.is_pressed(now))
+    }
+
+    fn evictions<T>(&self, use_them: impl FnOnce(&mut Evictions) -> T) -> T {
+        // No holder of the lock can leave them half changed.
+        use_them(&mut self.evictions.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}

@@ -1,0 +1,123 @@
+//! What all pods' tasks share: settings, what is around the agent, and how much may go on at once.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use jiff::Timestamp;
+use podium_pod_lifecycle::eviction::Evictions;
+use podium_telemetry::Histogram;
+use podium_types::Now;
+use podium_types::time::InstantExt as _;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use crate::certificates::Certificates;
+use crate::claims::driver::BuiltInDrivers;
+use crate::claims::{Claims, StorageApi};
+use crate::config::AgentConfig;
+use crate::fields::FieldFacts;
+use crate::interface::{
+    CertificateSource, EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink,
+    TokenSource,
+};
+use crate::node::Capacity;
+use crate::tokens::Tokens;
+use crate::volumes::Volumes;
+
+/// Everything outside the agent that it uses.
+#[derive(Clone)]
+pub struct AgentEnv {
+    /// ConfigMaps, Secrets, ClusterTrustBundles and Services.
+    pub objects: Arc<dyn ObjectReader>,
+    /// Where statuses go.
+    pub statuses: Arc<dyn StatusSink>,
+    /// Where events go.
+    pub events: Arc<dyn EventSink>,
+    /// The pod network.
+    pub network: Arc<dyn PodNetwork>,
+    /// Images.
+    pub images: Arc<dyn ImageStore>,
+    /// Tokens of the pods' ServiceAccounts.
+    pub tokens: Arc<dyn TokenSource>,
+    /// Certificates of the pods' own.
+    pub certificates: Arc<dyn CertificateSource>,
+    /// Claims, their volumes, and what the node says of them.
+    pub storage: Arc<dyn StorageApi>,
+    /// The drivers of volumes that are part of the node.
+    pub drivers: BuiltInDrivers,
+    /// Starts shims; [`crate::ProcessLauncher`] is the one that ships.
+    pub launcher: Arc<dyn ShimLauncher>,
+}
+
+/// What all pods' tasks share.
+pub(crate) struct Host {
+    pub(crate) config: AgentConfig,
+    /// The node's addresses now; the config has those of the start.
+    pub(crate) addresses: watch::Sender<Vec<std::net::IpAddr>>,
+    pub(crate) env: AgentEnv,
+    pub(crate) capacity: Capacity,
+    pub(crate) volumes: Volumes,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) tokens: Arc<Tokens>,
+    pub(crate) certificates: Arc<Certificates>,
+    pub(crate) starts: Semaphore,
+    pub(crate) pulls: Semaphore,
+    pub(crate) evictions: Mutex<Evictions>,
+    /// From learning of a pod until it runs.
+    pub(crate) pod_starts: Mutex<Histogram>,
+    origin: Instant,
+}
+
+impl Host {
+    /// `news` takes the uids of pods whose certificates have changed, or whose claims have come.
+    pub(crate) fn new(
+        config: AgentConfig,
+        env: AgentEnv,
+        capacity: Capacity,
+        news: mpsc::UnboundedSender<String>,
+    ) -> Self {
+        let claims = Claims::new(&config, env.clone(), news.clone());
+        let (source, events) = (Arc::clone(&env.certificates), Arc::clone(&env.events));
+        let certificates = Arc::new(Certificates::new(source, events, news));
+        let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
+        Self {
+            starts: Semaphore::new(config.starts_at_once.max(1)),
+            pulls: Semaphore::new(config.pulls_at_once.max(1)),
+            volumes: Volumes::new(&env.objects, &tokens, &certificates),
+            claims,
+            tokens,
+            certificates,
+            addresses: watch::Sender::new(config.host_addresses.clone()),
+            evictions: Mutex::default(),
+            pod_starts: Mutex::default(),
+            origin: Instant::now(),
+            capacity,
+            config,
+            env,
+        }
+    }
+
+    /// Both clocks.
+    pub(crate) fn now(&self) -> Now {
+        Now { monotonic: self.origin.elapsed(), wall: Timestamp::now() }
+    }
+
+    /// The moment at which the monotonic clock shows this.
+    pub(crate) fn instant(&self, monotonic: std::time::Duration) -> tokio::time::Instant {
+        tokio::time::Instant::from_std(self.origin.saturating_add(monotonic))
+    }
+
+    /// What fields of the downward API may need of the node.
+    pub(crate) fn field_facts(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldFacts {
+        FieldFacts {
+            node_name: self.config.node_name.clone(),
+            host_addresses: self.addresses.borrow().clone(),
+            pod_addresses,
+            allocatable: (
+                i64::try_from(self.capacity.allocatable_cpu_milli(&self.config))
+                    .unwrap_or(i64::MAX),
+                i64::try_from(self.capacity.allocatable_memory_bytes(&self.config))
+                    .unwrap_or(i64::MAX),
+            ),
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The effects of one pod: each command becomes a task, and what comes of it is told to who decides.
+//!
+//! When a command may begin was decided before it came here ([`podium_pod_lifecycle::Dispatch`]).
+
+pub(crate) mod runtime;
+pub(crate) mod spec;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use podium_pod_lifecycle::{Answer, PodCommand, PodEvent, PodRecord};
+use podium_shim_protocol as protocol;
+use podium_types::containment::{contain, contain_future};
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinHandle};
+
+use crate::interface::PodRef;
+use crate::records;
+use crate::reports::Reporter;
+use crate::sandbox::describe;
+use crate::shim::Subscription;
+use crate::usage::census::Start;
+use runtime::PodRuntime;
+
+const COMPONENT: &str = "kubelet";
+
+/// The way from a pod's effects to who decides.
+#[derive(Clone)]
+pub(crate) struct Answers {
+    uid: String,
+    sender: mpsc::UnboundedSender<(String, Answer)>,
+}
+
+impl Answers {
+    pub(crate) fn new(pod: &PodRef, sender: mpsc::UnboundedSender<(String, Answer)>) -> Self {
+        Self { uid: pod.uid.clone(), sender }
+    }
+
+    fn send(&self, answer: Answer) {
+        // Who decides ends with the program.
+        let _ended = self.sender.send((self.uid.clone(), answer));
+    }
+
+    fn event(&self, event: PodEvent) {
+        self.send(Answer::Event(event));
+    }
+}
+
+/// What carries out the commands of one pod.
+pub(crate) struct PodEffects {
+    pub(crate) runtime: Arc<PodRuntime>,
+    reporter: Reporter,
+    start: Start,
+    answers: Answers,
+    /// Passes on what the pod's shim says. Commands that start and stop the sandbox change it, never two at a time.
+    listener: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl PodEffects {
+    pub(crate) fn new(runtime: Arc<PodRuntime>, answers: Answers) -> Self {
+        let gone = answers.clone();
+        let (host, name) = (Arc::clone(&runtime.host), runtime.name.clone());
+        let reporter = Reporter::start(host, name, move || gone.event(PodEvent::Removed));
+        let start = Start::of(&runtime.pod());
+        Self { runtime, reporter, start, answers, listener: Mutex::default() }
+    }
+
+    /// Begins a command. What is only passed on is so before this returns: reports keep their order.
+    pub(crate) fn begin(self: &Arc<Self>, command: PodCommand) {
+        match command {
+            PodCommand::ReportStatus(status) => {
+                // A panic here costs one sample of a metric.
+                let _logged = contain(COMPONENT, || self.start.see(&status, &self.runtime.host));
+                self.reporter.report(self.runtime.with_users(*status));
+            }
+            PodCommand::DeleteObject => self.reporter.delete(),
+            PodCommand::Record(occurrence) => {
+                self.runtime.host.env.events.record(&self.runtime.name, &occurrence);
+            }
+            command => {
+                let (effects, dispatch) = (Arc::clone(self), command.dispatch());
+                tokio::spawn(async move {
+                    let work = std::pin::pin!(effects.carry_out(command.clone()));
+                    match contain_future(COMPONENT, work).await {
+                        Ok(Some(event)) => effects.answers.event(event),
+                        Ok(None) => {}
+                        Err(panic) => {
+                            return effects
+                                .answers
+                                .send(Answer::Panicked(Box::new(command), panic));
+                        }
+                    }
+                    effects.answers.send(Answer::Done(dispatch));
+                });
+            }
+        }
+    }
+
+    async fn carry_out(&self, command: PodCommand) -> Option<PodEvent> {
+        match command {
+            PodCommand::Persist(record) => self.persist(record).await,
+            PodCommand::StartSandbox => Some(self.start_sandbox().await),
+            PodCommand::StopSandbox => Some(self.stop_sandbox().await),
+            command => self.runtime.carry_out(command).await,
+        }
+    }
+
+    async fn persist(&self, record: Box<PodRecord>) -> Option<PodEvent> {
+        let dir = self.runtime.host.config.pod_dir(&self.runtime.name.uid);
+        let written = run_blocking(move || records::write(&dir, &record)).await;
+        let error = match written {
+            Ok(Ok(())) => return None,
+            Ok(Err(error)) => describe(&error),
+            Err(error) => error.to_string(),
+        };
+        tracing::error!(pod = %self.runtime.name, error, "the pod's record waits for the disk");
+        Some(PodEvent::PersistFailed)
+    }
+
+    async fn start_sandbox(&self) -> PodEvent {
+        let listening = self.listener().as_ref().is_some_and(|listener| !listener.is_finished());
+        match self.runtime.start_sandbox(listening).await {
+            Ok(Some((status, subscription))) => {
+                self.announce(&status).await;
+                self.listen(subscription);
+                PodEvent::SandboxStarted
+            }
+            Ok(None) => PodEvent::SandboxStarted,
+            Err(message) => PodEvent::SandboxFailed { message },
+        }
+    }
+
+    async fn stop_sandbox(&self) -> PodEvent {
+        match self.runtime.stop_sandbox().await {
+            Ok(()) => {
+                let listener = self.listener().take();
+                drain(listener).await;
+                PodEvent::SandboxStopped
+            }
+            Err(message) => PodEvent::TeardownFailed { message },
+        }
+    }
+
+    /// Passes on how things stand in a shim that was found running.
+    async fn announce(&self, status: &protocol::PodStatus) {
+        for container in &status.containers {
+            self.answers.event(self.runtime.event_of(container).await);
+        }
+    }
+
+    /// Passes on what a shim says, until it ends.
+    pub(crate) fn listen(&self, mut subscription: Subscription) {
+        let (runtime, answers) = (Arc::clone(&self.runtime), self.answers.clone());
+        let listener = tokio::spawn(async move {
+            loop {
+                match subscription.next_event().await {
+                    Ok(protocol::Event::Changed(status)) => {
+                        answers.event(runtime.event_of(&status).await);
+                    }
+                    Ok(protocol::Event::Removed { .. }) => {}
+                    Err(error) => {
+                        tracing::info!(pod = %runtime.name, error = describe(&error), "the pod's shim has ended");
+                        answers.event(PodEvent::SandboxLost);
+                        return;
+                    }
+                }
+            }
+        });
+        *self.listener() = Some(listener);
+    }
+
+    fn listener(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
+        // No holder of the lock can leave it half changed.
+        self.listener.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs blocking work of a command. Its panic continues in the command's task, and so quarantines the pod.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let result = tokio::task::spawn_blocking(|| contain(COMPONENT, work)).await?;
+    Ok(result.unwrap_or_else(|panic| panic.resume()))
+}
+
+/// Waits until everything that an ended shim said has been passed on.
+async fn drain(listener: Option<JoinHandle<()>>) {
+    const LIMIT: Duration = Duration::from_secs(5);
+    if let Some(mut listener) = listener
+        && tokio::time::timeout(LIMIT, &mut listener).await.is_err()
+    {
+        listener.abort();
+    }
+}

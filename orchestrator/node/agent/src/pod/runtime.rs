@@ -1,0 +1,343 @@
+//! One pod on this node: carries out what its lifecycle commands, and remembers what that needs of earlier commands.
+
+mod images;
+mod instances;
+mod resize;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use podium_pod_lifecycle::{Instance, PodCommand, PodEvent};
+use podium_shim_protocol::{self as protocol, paths};
+use podium_types::k8s::api::core::v1::Pod;
+use tokio::sync::Notify;
+
+use crate::claims::Obstacle;
+use crate::host::Host;
+use crate::interface::{PodRef, PulledImage};
+use crate::sandbox::{self, describe};
+use crate::shim::{Shim, Subscription};
+use crate::streams::StreamError;
+use crate::volumes::{PublishedVolumes, VolumeFolders};
+use crate::{container, dns, remains, users};
+
+/// A pod as it runs on this node.
+pub(crate) struct PodRuntime {
+    pub(crate) name: PodRef,
+    pub(crate) host: Arc<Host>,
+    known: Mutex<Known>,
+    /// Told when the pod's object says that it is being deleted.
+    deleted: Notify,
+}
+
+/// What effects leave behind for later ones.
+struct Known {
+    pod: Arc<Pod>,
+    volumes: PublishedVolumes,
+    images: BTreeMap<String, PulledImage>,
+    /// The user of each container's latest instance, as the shim resolved it.
+    users: BTreeMap<String, protocol::User>,
+    running: Running,
+}
+
+/// What a running pod has. After a restart of this program it comes from the pod's record and its shim.
+#[derive(Default)]
+pub(crate) struct Running {
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) shim_pid: Option<i32>,
+    /// By container, as the status names them: by digest, since a tag may have moved.
+    pub(crate) image_ids: BTreeMap<String, String>,
+}
+
+impl PodRuntime {
+    pub(crate) fn new(host: Arc<Host>, pod: Arc<Pod>, running: Running) -> Self {
+        let (volumes, images) = (PublishedVolumes::new(), BTreeMap::new());
+        let known = Known { pod, volumes, images, users: BTreeMap::new(), running };
+        Self {
+            name: PodRef::of(&known.pod),
+            host,
+            known: Mutex::new(known),
+            deleted: Notify::new(),
+        }
+    }
+
+    pub(crate) fn pod(&self) -> Arc<Pod> {
+        Arc::clone(&self.known(|known| Arc::clone(&known.pod)))
+    }
+
+    pub(crate) fn set_pod(&self, pod: Arc<Pod>) {
+        if pod.metadata.deletion_timestamp.is_some() {
+            self.deleted.notify_one();
+        }
+        self.known(|known| known.pod = pod);
+    }
+
+    pub(crate) fn shim(&self) -> Shim {
+        Shim::at(&self.dir())
+    }
+
+    /// The network namespace in which the pod runs.
+    pub(crate) async fn network(&self) -> Result<PathBuf, StreamError> {
+        // The shim itself says which process it is: one that is gone may have left its number to another.
+        let shim = self.shim().status().await;
+        let pid = shim.map_err(|_| StreamError::NoSandbox(self.name.name.clone()))?.pid;
+        Ok(PathBuf::from(format!("/proc/{pid}/ns/net")))
+    }
+
+    /// The address at which others know the pod.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        let given = self.known(|known| known.running.addresses.first().copied())?;
+        if self.is_on_host() { self.host.addresses.borrow().first().copied() } else { Some(given) }
+    }
+
+    fn is_on_host(&self) -> bool {
+        self.pod().spec.as_ref().and_then(|spec| spec.host_network) == Some(true)
+    }
+
+    /// The log of an instance.
+    pub(crate) fn log(&self, instance: &Instance) -> PathBuf {
+        self.log_dir().join(container::log_path(instance))
+    }
+
+    /// Carries out a command that needs nothing but this.
+    pub(super) async fn carry_out(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
+        match command {
+            PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
+                Ok(()) => PodEvent::VolumesReady,
+                Err(Obstacle::Failed(message) | Obstacle::Unanswered(message)) => {
+                    PodEvent::VolumesFailed { message }
+                }
+                Err(Obstacle::Unattached(message) | Obstacle::AttachFailed(message)) => {
+                    PodEvent::VolumesNotAttached { message }
+                }
+            }),
+            PodCommand::AttachNetwork => Some(match self.attach_network().await {
+                Ok(addresses) => PodEvent::NetworkAttached { addresses },
+                Err(message) => PodEvent::NetworkFailed { message },
+            }),
+            PodCommand::DetachNetwork => Some(match self.detach_network().await {
+                Ok(()) => PodEvent::NetworkDetached,
+                Err(message) => PodEvent::TeardownFailed { message },
+            }),
+            PodCommand::RemoveVolumes => Some(match self.remove_volumes().await {
+                Ok(()) => PodEvent::VolumesRemoved,
+                Err(message) => PodEvent::TeardownFailed { message },
+            }),
+            PodCommand::InspectImage { container, image } => {
+                Some(self.inspect_image(container, &image).await)
+            }
+            PodCommand::PullImage { container, image } => {
+                Some(self.pull_image(container, &image).await)
+            }
+            PodCommand::RunInstance(instance) => self.run_instance(instance).await,
+            PodCommand::Resize(instances) => Some(self.resize(instances).await),
+            PodCommand::RunHook { instance, hook } => Some(self.run_hook(instance, hook).await),
+            PodCommand::RunProbe { instance, probe } => Some(self.run_probe(instance, probe).await),
+            PodCommand::WithdrawEndpoint => {
+                // The pod waits no longer than this, whatever comes of it.
+                let limit = self.host.config.withdraw_limit;
+                let withdrawn = self.host.env.network.withdrawn(&self.name);
+                let _late = tokio::time::timeout(limit, withdrawn).await;
+                Some(PodEvent::EndpointWithdrawn)
+            }
+            silent => {
+                self.carry_out_silently(silent).await;
+                None
+            }
+        }
+    }
+
+    /// Carries out a command that nobody waits to hear of.
+    async fn carry_out_silently(self: &Arc<Self>, command: PodCommand) {
+        match command {
+            PodCommand::RefreshVolumes => self.refresh_volumes().await,
+            PodCommand::RemoveInstance(instance) => self.remove_instance(&instance).await,
+            PodCommand::StopInstance { instance, force } => {
+                self.stop_instance(&instance, force).await;
+            }
+            PodCommand::Forget => self.forget().await,
+            other => {
+                tracing::error!(pod = %self.name, command = ?other, "nobody carries out a command");
+            }
+        }
+    }
+
+    async fn prepare_volumes(self: &Arc<Self>) -> Result<(), Obstacle> {
+        self.pin_volume_images().await?;
+        let runtime = Arc::clone(self);
+        let volumes = self
+            .blocking(move || {
+                let pod = runtime.pod();
+                runtime
+                    .write_etc(&pod)
+                    .map_err(|error| format!("cannot write the pod's own files: {error}"))?;
+                let facts = runtime
+                    .host
+                    .field_facts(runtime.known(|known| known.running.addresses.clone()));
+                runtime.host.volumes.set_up(&pod, &runtime.volume_folders(), &facts)
+            })
+            .await?;
+        // They are kept up to date whether or not the rest comes.
+        self.known(|known| known.volumes = volumes);
+        let pod = self.pod();
+        let claimed = tokio::select! {
+            biased;
+            claimed = self.host.claims.provide(&pod) => claimed?,
+            () = self.deleted.notified() => return Err("the pod is deleted".to_owned().into()),
+        };
+        self.known(|known| known.volumes.extend(claimed));
+        Ok(())
+    }
+
+    /// Brings files from objects up to date; what is missing meanwhile keeps its last content.
+    pub(crate) async fn refresh_volumes(self: &Arc<Self>) {
+        let runtime = Arc::clone(self);
+        let refreshed = self
+            .blocking(move || {
+                if runtime.known(|known| known.volumes.is_empty()) {
+                    return Ok(());
+                }
+                let facts = runtime
+                    .host
+                    .field_facts(runtime.known(|known| known.running.addresses.clone()));
+                let refreshed =
+                    runtime.host.volumes.refresh(&runtime.pod(), &runtime.volume_folders(), &facts);
+                refreshed.map_err(|error| error.to_string())
+            })
+            .await;
+        if let Err(error) = refreshed {
+            tracing::warn!(pod = %self.name, error, "the pod's volumes are not up to date");
+        }
+    }
+
+    /// Starts the shim, unless it runs. Returns its subscription unless someone listens already.
+    pub(crate) async fn start_sandbox(
+        self: &Arc<Self>,
+        listening: bool,
+    ) -> Result<Option<(protocol::PodStatus, Subscription)>, String> {
+        let shim = self.shim();
+        if let Ok(status) = shim.status().await
+            && status.uid == self.name.uid
+        {
+            self.known(|known| known.running.shim_pid = Some(status.pid));
+            if listening {
+                return Ok(None);
+            }
+            return shim.subscribe().await.map(Some).map_err(|error| describe(&error));
+        }
+        dns::check_hostname(&self.pod(), &self.host.config.cluster_domain)?;
+        let _permit = self.host.starts.acquire().await.map_err(|error| error.to_string())?;
+        sandbox::clear(&self.dir(), &self.group()).await?;
+        let runtime = Arc::clone(self);
+        self.blocking(move || {
+            let pids_max = runtime.host.capacity.pod_pids();
+            let config = container::pod_config(&runtime.host.config, &runtime.pod(), pids_max);
+            fs::create_dir_all(runtime.dir()).map_err(|error| error.to_string())?;
+            fs::create_dir_all(runtime.log_dir()).map_err(|error| error.to_string())?;
+            if runtime.pod().spec.as_ref().and_then(|spec| spec.host_users) == Some(false) {
+                return users::write_with_ids(&runtime.host.config.run_dir, config);
+            }
+            let path = paths::pod_config(&runtime.dir());
+            protocol::record::write(&path, &config).map_err(|error| describe(&error))
+        })
+        .await?;
+        self.host.env.launcher.launch(&self.dir()).await.map_err(|error| error.to_string())?;
+        let (status, subscription) = shim.subscribe().await.map_err(|error| describe(&error))?;
+        self.known(|known| known.running.shim_pid = Some(status.pid));
+        Ok(Some((status, subscription)))
+    }
+
+    async fn attach_network(self: &Arc<Self>) -> Result<Vec<IpAddr>, String> {
+        let addresses = if self.is_on_host() {
+            self.host.addresses.borrow().clone()
+        } else {
+            let pid = self.known(|known| known.running.shim_pid).ok_or("the pod has no sandbox")?;
+            let namespace = PathBuf::from(format!("/proc/{pid}/ns/net"));
+            self.host
+                .env
+                .network
+                .attach(&self.name, &namespace)
+                .await
+                .map_err(|error| error.to_string())?
+        };
+        self.known(|known| known.running.addresses.clone_from(&addresses));
+        let runtime = Arc::clone(self);
+        self.blocking(move || runtime.write_etc(&runtime.pod()).map_err(|error| error.to_string()))
+            .await?;
+        self.refresh_volumes().await;
+        Ok(addresses)
+    }
+
+    pub(crate) async fn stop_sandbox(&self) -> Result<(), String> {
+        sandbox::end(&self.dir(), &self.group()).await?;
+        self.known(|known| known.running.shim_pid = None);
+        Ok(())
+    }
+
+    async fn detach_network(&self) -> Result<(), String> {
+        self.host.env.network.detach(&self.name).await.map_err(|error| error.to_string())
+    }
+
+    async fn remove_volumes(self: &Arc<Self>) -> Result<(), String> {
+        self.host.claims.release(&self.name.uid).await?;
+        let runtime = Arc::clone(self);
+        self.blocking(move || remains::remove_data(&runtime.host, &runtime.name.uid)).await
+    }
+
+    /// Removes the last traces of the pod, in the background if that takes more than once.
+    pub(crate) async fn forget(self: &Arc<Self>) {
+        let runtime = Arc::clone(self);
+        let forgotten =
+            self.blocking(move || remains::remove_traces(&runtime.host, &runtime.name)).await;
+        if let Err(error) = forgotten {
+            tracing::warn!(pod = %self.name, error, "traces of the pod are left");
+            remains::clear(Arc::clone(&self.host), self.name.clone());
+        }
+    }
+
+    /// Writes the files that all containers share in `/etc`.
+    fn write_etc(&self, pod: &Pod) -> std::io::Result<()> {
+        let config = &self.host.config;
+        let addresses = self.known(|known| known.running.addresses.clone());
+        let node = fs::read_to_string(&config.resolv_conf).unwrap_or_default();
+        let etc = container::etc_dir(config, &self.name.uid);
+        fs::create_dir_all(&etc)?;
+        let hostname = dns::hostname(pod, &config.cluster_domain);
+        // Written in place: they are mounted as files, and a replaced file would not be seen.
+        fs::write(etc.join("hostname"), format!("{hostname}\n"))?;
+        fs::write(etc.join("hosts"), dns::hosts(pod, &addresses, &config.cluster_domain))?;
+        let resolver = dns::resolv_conf(pod, &config.cluster_dns, &config.cluster_domain, &node);
+        fs::write(etc.join("resolv.conf"), resolver)
+    }
+
+    fn volume_folders(&self) -> VolumeFolders {
+        VolumeFolders::of(&self.host.config, &self.name.uid)
+    }
+
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.host.config.shim_dir(&self.name.uid)
+    }
+
+    pub(crate) fn group(&self) -> PathBuf {
+        self.host.config.pod_cgroup_path(&self.name.uid)
+    }
+
+    fn log_dir(&self) -> PathBuf {
+        self.host.config.pod_log_dir(&self.name.namespace, &self.name.name, &self.name.uid)
+    }
+
+    fn known<T>(&self, use_it: impl FnOnce(&mut Known) -> T) -> T {
+        // No holder of the lock can leave it half changed.
+        use_it(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        super::run_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
+    }
+}

@@ -1,0 +1,143 @@
+//! Images of a pod's containers and volumes: looking for them, getting them, and saying which are in use.
+
+use std::time::Instant;
+
+use podium_pod_lifecycle::{ImageFacts, PodEvent, PullFailure};
+use podium_types::k8s::api::core::v1::ImageVolumeSource;
+
+use super::PodRuntime;
+use crate::interface::{ImageError, PulledImage};
+use crate::pod::spec;
+use crate::volumes::image::{self as image_volumes, Pinned};
+
+impl PodRuntime {
+    /// References of all images that the pod uses or is about to.
+    pub(crate) fn images_in_use(&self) -> Vec<String> {
+        let mut of_volumes = Vec::new();
+        for (name, source) in image_volumes::of(&self.pod()) {
+            of_volumes.extend(source.reference.clone());
+            of_volumes.extend(Pinned::read(&self.volume_folders(), name).map(|pinned| pinned.id));
+        }
+        self.known(|known| {
+            let asked =
+                spec::containers(&known.pod).filter_map(|container| container.image.clone());
+            let added = podium_pod_lifecycle::ephemeral_containers(&known.pod)
+                .filter_map(|it| it.image.clone());
+            asked
+                .chain(added)
+                .chain(known.running.image_ids.values().cloned())
+                .chain(of_volumes)
+                .collect()
+        })
+    }
+
+    pub(super) async fn inspect_image(&self, container: String, image: &str) -> PodEvent {
+        let found = match self.host.env.images.get(image, &self.credentials()).await {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::warn!(pod = %self.name, image, %error, "the image store cannot be asked");
+                None
+            }
+        };
+        let found = found.map(|found| self.take_image(&container, image, found));
+        PodEvent::ImageInspected { container, found }
+    }
+
+    pub(super) async fn pull_image(&self, container: String, image: &str) -> PodEvent {
+        let started = Instant::now();
+        let failed = |failure, message| PodEvent::ImagePullFailed {
+            container: container.clone(),
+            failure,
+            message,
+        };
+        let Ok(_permit) = self.host.pulls.acquire().await else {
+            return failed(PullFailure::Failed, "the node is stopping".to_owned());
+        };
+        match self.host.env.images.pull(image, &self.credentials()).await {
+            Ok(pulled) => {
+                let image = self.take_image(&container, image, pulled);
+                PodEvent::ImagePulled { container, image, took: started.elapsed() }
+            }
+            Err(ImageError::InvalidReference(message)) => failed(PullFailure::InvalidName, message),
+            Err(ImageError::Failed(message)) => failed(PullFailure::Failed, message),
+        }
+    }
+
+    /// Gets the images of volumes that have none yet. The pod's teardown comes after this, so its deletion breaks it off.
+    pub(super) async fn pin_volume_images(&self) -> Result<(), String> {
+        let (pod, folders) = (self.pod(), self.volume_folders());
+        for (name, source) in image_volumes::of(&pod) {
+            if Pinned::read(&folders, name).is_some() {
+                continue;
+            }
+            let pinned = tokio::select! {
+                pinned = self.volume_image(source) => pinned,
+                () = self.deleted.notified() => Err("the pod is deleted".to_owned()),
+            };
+            let noted = pinned.and_then(|pinned| pinned.write(&folders, name));
+            noted.map_err(|why| format!("cannot get the image of volume \"{name}\": {why}"))?;
+        }
+        Ok(())
+    }
+
+    async fn volume_image(&self, source: &ImageVolumeSource) -> Result<Pinned, String> {
+        let reference = source.reference.as_deref().unwrap_or_default();
+        let images = &self.host.env.images;
+        let here =
+            images.get(reference, &self.credentials()).await.map_err(|error| error.to_string())?;
+        let image = match (source.pull_policy.as_deref(), here) {
+            (Some("Never"), None) => {
+                return Err(format!("{reference} is not here, and its pull policy is Never"));
+            }
+            (Some("Always"), _) | (_, None) => {
+                let _permit = self.host.pulls.acquire().await.map_err(|error| error.to_string())?;
+                let pulled = images.pull(reference, &self.credentials()).await;
+                pulled.map_err(|error| error.to_string())?
+            }
+            (_, Some(image)) => image,
+        };
+        let layers = image.layers.iter().map(|layer| layer.to_string_lossy().into_owned());
+        Ok(Pinned { id: facts_of(reference, &image).id, layers: layers.collect() })
+    }
+
+    /// Notes what a container's next instance is made from.
+    fn take_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageFacts {
+        let facts = facts_of(requested, &image);
+        self.known(|known| {
+            known.running.image_ids.insert(container.to_owned(), facts.id.clone());
+            known.images.insert(container.to_owned(), image);
+        });
+        facts
+    }
+
+    /// The pod's registry credentials, as far as they can be found.
+    pub(super) fn credentials(&self) -> Vec<String> {
+        let pod = self.pod();
+        let secrets = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.image_pull_secrets.as_deref())
+            .unwrap_or_default();
+        let documents = secrets.iter().filter_map(|secret| {
+            let found = self.host.env.objects.secret(&self.name.namespace, &secret.name)?;
+            let data = found.data.as_ref()?;
+            let document = data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg"))?;
+            String::from_utf8(document.0.clone()).ok()
+        });
+        documents.collect()
+    }
+}
+
+fn facts_of(requested: &str, image: &PulledImage) -> ImageFacts {
+    let repository = image.reference.split('@').next().unwrap_or_default();
+    let repository = match repository.rsplit_once(':') {
+        Some((name, tag)) if !tag.contains('/') => name,
+        Some(_) | None => repository,
+    };
+    ImageFacts {
+        requested: requested.to_owned(),
+        name: image.reference.clone(),
+        id: format!("{repository}@{}", image.digest),
+        size_bytes: image.size_bytes,
+    }
+}

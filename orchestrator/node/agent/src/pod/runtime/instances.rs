@@ -1,0 +1,325 @@
+//! Instances of a pod's containers: starting, probing and stopping them, and what is left of them.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_pod_lifecycle::{Hook, Instance, PodEvent, ProbeKind, ProbeOutcome, StartStage};
+use podium_shim_protocol::{self as protocol, FailureKind};
+use podium_types::k8s::api::core::v1::{Container, ContainerUser, LinuxContainerUser, PodStatus};
+
+use super::PodRuntime;
+use crate::container::{self, ContainerInputs, InstancePaths};
+use crate::logs::{attempts, links};
+use crate::pod::spec;
+use crate::probes::{self, Target};
+use crate::sandbox::{self, describe};
+use crate::shim::{Shim, ShimError};
+use crate::{env, hooks, removal, signals, termination};
+
+/// How long a signal is offered to a shim that does not answer; the lifecycle asks again.
+const SIGNAL_LIMIT: Duration = Duration::from_secs(5);
+
+/// How long an instance that is to be forgotten may take to end, and how often that is looked at.
+const DISCARD_LIMIT: Duration = Duration::from_secs(5);
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
+
+impl PodRuntime {
+    /// Brings an instance to life from wherever its shim has it. Its start is announced by the shim.
+    pub(super) async fn run_instance(self: &Arc<Self>, instance: Instance) -> Option<PodEvent> {
+        let Ok(_permit) = self.host.starts.acquire().await else { return None };
+        let shim = self.shim();
+        let failed = |stage, message| {
+            Some(PodEvent::StartFailed { instance: instance.clone(), stage, message })
+        };
+        let status = match shim.status().await {
+            Ok(status) => status,
+            Err(error) => return failed(StartStage::Create, describe(&error)),
+        };
+        let id = instance.id();
+        let known = status.containers.iter().find(|container| container.id == id);
+        match known {
+            Some(known) if !matches!(known.state, protocol::ContainerState::Created { .. }) => {
+                return Some(self.event_of(known).await);
+            }
+            Some(_) => {}
+            None => {
+                let runtime = Arc::clone(self);
+                let wanted = instance.clone();
+                let running = status.containers.clone();
+                let config = self.blocking(move || {
+                    let pid_namespace_of = runtime.target_of(&wanted, &running)?;
+                    Ok(protocol::ContainerConfig {
+                        pid_namespace_of,
+                        ..runtime.container_config(&wanted)?
+                    })
+                });
+                let config = match config.await {
+                    Ok(config) => config,
+                    Err(message) => return failed(StartStage::Config, message),
+                };
+                if let Err(error) = shim.create(config).await {
+                    return failed(stage_of(&error, StartStage::Create), describe(&error));
+                }
+            }
+        }
+        if let Err(error) =
+            links::make(&self.host.config.log_dir, &self.name, &instance, &self.log(&instance))
+        {
+            tracing::warn!(pod = %self.name, %error, "log shippers may not find a container's log");
+        }
+        match shim.start(&id).await {
+            Ok(()) => None,
+            Err(error) => failed(StartStage::Start, describe(&error)),
+        }
+    }
+
+    /// Which of the shim's containers an ephemeral one is to join.
+    fn target_of(
+        &self,
+        instance: &Instance,
+        all: &[protocol::ContainerStatus],
+    ) -> Result<Option<String>, String> {
+        let pod = self.pod();
+        let Some(target) = spec::target(&pod, &instance.container) else { return Ok(None) };
+        let found = all.iter().find(|it| {
+            it.name == target && matches!(it.state, protocol::ContainerState::Running { .. })
+        });
+        let found = found.ok_or_else(|| format!("the target container {target} does not run"))?;
+        Ok(Some(found.id.clone()))
+    }
+
+    fn container_config(&self, instance: &Instance) -> Result<protocol::ContainerConfig, String> {
+        let pod = self.pod();
+        let spec = &*spec::container(&pod, &instance.container)
+            .ok_or("the container is not in the pod's spec")?;
+        let (image, volumes, addresses) = self.known(|known| {
+            (
+                known.images.get(&instance.container).cloned(),
+                known.volumes.clone(),
+                known.running.addresses.clone(),
+            )
+        });
+        let image = image.ok_or("the container's image is not here any more")?;
+        let facts = self.host.field_facts(addresses);
+        let environment =
+            env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &facts)?;
+        let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
+        make_instance_folders(&paths)
+            .map_err(|error| format!("cannot make {}: {error}", paths.root.display()))?;
+        container::container_config(ContainerInputs {
+            config: &self.host.config,
+            pod: &pod,
+            container: spec,
+            instance,
+            image: &image,
+            environment,
+            volumes: &volumes,
+            memory_bytes: self.host.capacity.memory_bytes,
+        })
+    }
+
+    pub(super) async fn run_hook(&self, instance: Instance, hook: Hook) -> PodEvent {
+        let pod = self.pod();
+        let spec = spec::container(&pod, &instance.container);
+        let spec = spec.as_deref();
+        let lifecycle = spec.and_then(|spec| spec.lifecycle.as_ref());
+        let handler = lifecycle.and_then(|lifecycle| match hook {
+            Hook::PostStart => lifecycle.post_start.as_ref(),
+            Hook::PreStop => lifecycle.pre_stop.as_ref(),
+        });
+        let result = match (spec, handler) {
+            (Some(spec), Some(handler)) => {
+                let shim = self.shim();
+                hooks::run(handler, &self.target(spec, &shim, &instance)).await
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = &result {
+            tracing::warn!(pod = %self.name, %instance, ?hook, error, "a hook failed");
+        }
+        PodEvent::HookFinished { instance, hook, result }
+    }
+
+    pub(super) async fn run_probe(&self, instance: Instance, probe: ProbeKind) -> PodEvent {
+        let pod = self.pod();
+        let spec = spec::container(&pod, &instance.container);
+        let spec = spec.as_deref();
+        let wanted = spec.and_then(|spec| match probe {
+            ProbeKind::Startup => spec.startup_probe.as_ref(),
+            ProbeKind::Liveness => spec.liveness_probe.as_ref(),
+            ProbeKind::Readiness => spec.readiness_probe.as_ref(),
+        });
+        let outcome = match (spec, wanted) {
+            (Some(spec), Some(wanted)) => {
+                let shim = self.shim();
+                probes::run(wanted, &self.target(spec, &shim, &instance)).await
+            }
+            _ => ProbeOutcome::Unknown("the container has no such probe".to_owned()),
+        };
+        PodEvent::ProbeFinished { instance, probe, outcome }
+    }
+
+    fn target<'a>(&self, spec: &'a Container, shim: &'a Shim, instance: &Instance) -> Target<'a> {
+        Target { container: spec, shim, id: instance.id(), address: self.address() }
+    }
+
+    pub(super) async fn stop_instance(&self, instance: &Instance, force: bool) {
+        let signal = if force { signals::KILL } else { self.stop_signal(&instance.container) };
+        let shim = self.shim();
+        let id = instance.id();
+        let sent = tokio::time::timeout(SIGNAL_LIMIT, shim.signal(&id, signal, force)).await;
+        if let Ok(Err(error)) = sent {
+            tracing::warn!(pod = %self.name, %instance, signal, error = describe(&error), "a signal was not delivered");
+        }
+    }
+
+    /// The signal that asks a container to stop: the spec's, the image's, or SIGTERM.
+    fn stop_signal(&self, container: &str) -> i32 {
+        let pod = self.pod();
+        let spec = spec::container(&pod, container);
+        let spec = spec.as_deref();
+        let lifecycle = spec.and_then(|spec| spec.lifecycle.as_ref());
+        if let Some(name) = lifecycle.and_then(|lifecycle| lifecycle.stop_signal.as_deref()) {
+            return signals::number(name).unwrap_or(signals::TERM);
+        }
+        let name = match self.known(|known| known.images.get(container).cloned()) {
+            Some(image) => image.stop_signal,
+            None => spec.and_then(|spec| self.host.env.images.stop_signal(spec.image.as_deref()?)),
+        };
+        name.and_then(|name| signals::number(&name)).unwrap_or(signals::TERM)
+    }
+
+    /// What a shim says of a container, in the words of the machine.
+    pub(crate) async fn event_of(self: &Arc<Self>, status: &protocol::ContainerStatus) -> PodEvent {
+        let instance = Instance { container: status.name.clone(), attempt: status.attempt };
+        self.known(|known| known.users.insert(status.name.clone(), status.user.clone()));
+        match &status.state {
+            protocol::ContainerState::Created { .. } => PodEvent::InstanceCreated(instance),
+            protocol::ContainerState::Running { started_at, .. } => {
+                PodEvent::InstanceStarted { instance, started_at: sandbox::timestamp(*started_at) }
+            }
+            protocol::ContainerState::Exited(record) => {
+                let (runtime, record, of) = (Arc::clone(self), *record, instance.clone());
+                let exit =
+                    self.blocking(move || Ok::<_, String>(runtime.exit_of(&of, &record))).await;
+                let exit = exit.unwrap_or_else(|_| sandbox::exit_of(&record, None));
+                PodEvent::InstanceExited { instance, exit }
+            }
+        }
+    }
+
+    /// Adds `user` to the container statuses. A container from before a restart of this process keeps the user that was reported.
+    pub(crate) fn with_users(&self, mut status: PodStatus) -> PodStatus {
+        let pod = self.pod();
+        let lists = [
+            &mut status.init_container_statuses,
+            &mut status.container_statuses,
+            &mut status.ephemeral_container_statuses,
+        ];
+        for container in
+            lists.into_iter().flatten().flatten().filter(|it| it.container_id.is_some())
+        {
+            let resolved = self.known(|known| known.users.get(&container.name).map(container_user));
+            container.user = resolved.or_else(|| spec::status(&pod, &container.name)?.user.clone());
+        }
+        status
+    }
+
+    /// How an instance ended, with its termination message.
+    pub(crate) fn exit_of(
+        &self,
+        instance: &Instance,
+        record: &protocol::ExitRecord,
+    ) -> podium_pod_lifecycle::Exit {
+        let pod = self.pod();
+        let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
+        let message = spec::container(&pod, &instance.container).and_then(|spec| {
+            termination::message(
+                &spec,
+                &paths.termination_message(),
+                &self.log(instance),
+                record.code != 0,
+            )
+        });
+        sandbox::exit_of(record, message)
+    }
+
+    /// Frees what an ended instance holds. Its log stays, and the one before; of older ones a few.
+    pub(super) async fn remove_instance(self: &Arc<Self>, instance: &Instance) {
+        self.discard(&instance.id()).await;
+        let (runtime, instance) = (Arc::clone(self), instance.clone());
+        let removed = self
+            .blocking(move || {
+                let paths = InstancePaths::of(&runtime.host.config, &runtime.name.uid, &instance);
+                attempts::thin_out(
+                    &runtime.log_dir().join(&instance.container),
+                    instance.attempt.saturating_sub(1),
+                    std::time::SystemTime::now(),
+                );
+                removal::remove(&paths.root, &[]).map_err(|error| error.to_string())
+            })
+            .await;
+        if let Err(error) = removed {
+            tracing::warn!(pod = %self.name, error, "an ended container was not cleared away");
+        }
+    }
+
+    /// Makes the shim forget an instance; one that was created and could not be started is ended for that first.
+    async fn discard(&self, id: &str) {
+        let shim = self.shim();
+        let ended = async {
+            loop {
+                let Ok(status) = shim.status().await else { return };
+                let Some(known) = status.containers.iter().find(|known| known.id == id) else {
+                    return;
+                };
+                match known.state {
+                    protocol::ContainerState::Exited(_) => return,
+                    protocol::ContainerState::Created { .. }
+                    | protocol::ContainerState::Running { .. } => {
+                        // Asked again below if it was not heard.
+                        let _unheard = shim.signal(id, signals::KILL, true).await;
+                    }
+                }
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        };
+        // What is left after this goes with the sandbox, as it does when the shim is gone.
+        let _late = tokio::time::timeout(DISCARD_LIMIT, ended).await;
+        let _gone = shim.remove(id).await;
+    }
+}
+
+fn container_user(user: &protocol::User) -> ContainerUser {
+    let supplemental_groups = Some(user.groups.iter().copied().map(i64::from).collect());
+    let linux =
+        LinuxContainerUser { uid: user.uid.into(), gid: user.gid.into(), supplemental_groups };
+    ContainerUser { linux: Some(linux) }
+}
+
+/// What a refusal means for the status.
+fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
+    match error.kind() {
+        Some(FailureKind::InvalidConfig | FailureKind::WouldRunAsRoot) => StartStage::Config,
+        Some(FailureKind::CannotExecute) => StartStage::Start,
+        Some(
+            FailureKind::NotFound
+            | FailureKind::AlreadyExists
+            | FailureKind::WrongState
+            | FailureKind::System,
+        )
+        | None => otherwise,
+    }
+}
+
+/// Makes an instance's folders afresh: an attempt that was broken off must not leave its files to the next.
+fn make_instance_folders(paths: &InstancePaths) -> std::io::Result<()> {
+    removal::remove(&paths.root, &[]).map_err(std::io::Error::other)?;
+    fs::create_dir_all(paths.upper())?;
+    fs::create_dir_all(paths.work())?;
+    fs::write(paths.termination_message(), "")?;
+    // Any user of the container may leave last words.
+    let open = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+    fs::set_permissions(paths.termination_message(), open)
+}

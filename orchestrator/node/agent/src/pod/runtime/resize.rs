@@ -1,0 +1,94 @@
+//! Another size for control groups that are in use. The shim makes them with their first one, and is not needed for that.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use podium_pod_lifecycle::{Instance, PodEvent};
+use podium_shim_protocol::Resources;
+
+use super::PodRuntime;
+use crate::container::{container_resources, pod_resources};
+use crate::pod::spec;
+use crate::usage::held_bytes;
+
+/// A control group, whose it is in words, and what it is to have.
+struct Group {
+    path: PathBuf,
+    owner: String,
+    size: Resources,
+}
+
+impl PodRuntime {
+    pub(super) async fn resize(self: &Arc<Self>, instances: Vec<Instance>) -> PodEvent {
+        let pod = self.pod();
+        let whole =
+            Group { path: self.group(), owner: "the pod".to_owned(), size: pod_resources(&pod) };
+        let containers = instances.iter().filter_map(|instance| {
+            let spec = spec::container(&pod, &instance.container)?;
+            Some(Group {
+                path: self.group().join(instance.id()),
+                owner: format!("container {}", instance.container),
+                size: container_resources(&pod, &spec, self.host.capacity.memory_bytes),
+            })
+        });
+        let groups: Vec<Group> = containers.chain([whole]).collect();
+        PodEvent::Resized(self.blocking(move || resize(&groups)).await)
+    }
+}
+
+/// Changes nothing if a limit would kill. The pod's own group is the last, and is written first: nobody grows into its old limit.
+fn resize(groups: &[Group]) -> Result<(), String> {
+    for Group { path, owner, size } in groups {
+        if let Some(limit) = size.memory_max_bytes.filter(|limit| held_bytes(path) > *limit) {
+            return Err(format!("{owner} uses more memory than its new limit of {limit} bytes"));
+        }
+    }
+    groups.iter().rev().try_for_each(write)
+}
+
+fn write(Group { path, owner, size }: &Group) -> Result<(), String> {
+    let or_max = |limit: Option<String>| Some(limit.unwrap_or_else(|| "max".to_owned()));
+    let files = [
+        ("cpu.weight", size.cpu_weight.map(|weight| weight.to_string())),
+        ("cpu.max", or_max(size.cpu_quota.map(|it| format!("{} {}", it.quota_us, it.period_us)))),
+        ("memory.max", or_max(size.memory_max_bytes.map(|bytes| bytes.to_string()))),
+    ];
+    for (file, value) in files {
+        // The group of a container that has just ended is gone.
+        if let Some(value) = value
+            && let Err(error) = fs::write(path.join(file), &value)
+            && path.exists()
+        {
+            return Err(format!(
+                "the kernel does not take {value:?} as {file} of {owner}: {error}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Group, Resources, fs, resize};
+
+    #[test]
+    fn limit_may_go_below_what_is_cached_and_not_below_what_is_used() {
+        let group = tempfile::tempdir().expect("a folder");
+        let path = group.path();
+        fs::write(path.join("memory.current"), "900\n").expect("a file");
+        fs::write(path.join("memory.stat"), "anon 400\nactive_file 200\ninactive_file 300\n")
+            .expect("a file");
+        let limit = |bytes| {
+            let size = Resources { memory_max_bytes: Some(bytes), ..Resources::default() };
+            let group = |path| Group { path, owner: "it".to_owned(), size: size.clone() };
+            resize(&[path.join("ended"), path.to_owned()].map(group))
+        };
+        assert_eq!(limit(400), Ok(()));
+        assert_eq!(
+            limit(399),
+            Err("it uses more memory than its new limit of 399 bytes".to_owned())
+        );
+        assert_eq!(fs::read_to_string(path.join("memory.max")).expect("a limit"), "400");
+    }
+}

@@ -1,0 +1,34 @@
+//! Reading a pod's object: its containers, and what its status says of them.
+
+use podium_types::k8s::api::core::v1::{Container, ContainerStatus, Pod};
+
+pub(crate) use podium_pod_lifecycle::container_named as container;
+
+/// The containers that the pod was made with.
+pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    let spec = pod.spec.iter();
+    spec.flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
+}
+
+/// The container whose processes an ephemeral one is to see, unless it sees those of all.
+pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
+    let spec = pod.spec.as_ref()?;
+    let sees_all = spec.host_pid == Some(true) || spec.share_process_namespace == Some(true);
+    let added = podium_pod_lifecycle::ephemeral_containers(pod).find(|added| added.name == name)?;
+    added.target_container_name.as_deref().filter(|target| !target.is_empty() && !sees_all)
+}
+
+/// A container's status as the API has it.
+pub(crate) fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+    let lists = pod.status.iter().flat_map(|it| {
+        [&it.container_statuses, &it.init_container_statuses, &it.ephemeral_container_statuses]
+    });
+    lists.flatten().flatten().find(|known| known.name == name)
+}
+
+/// Why a container waits.
+pub(crate) fn waiting_reason(pod: &Pod, name: &str) -> String {
+    status(pod, name)
+        .and_then(|known| known.state.as_ref()?.waiting.as_ref()?.reason.clone())
+        .unwrap_or_else(|| "ContainerCreating".to_owned())
+}

@@ -1,0 +1,107 @@
+//! The gRPC health check (`grpc.health.v1.Health/Check`): one request over HTTP/2, whose two messages have one field each.
+
+use std::error::Error;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use podium_pod_lifecycle::ProbeOutcome;
+use podium_types::k8s::api::core::v1::GRPCAction;
+use podium_types::protobuf::{Fields, Message, Raw};
+use tokio::net::TcpStream;
+
+use crate::grpc::{self, GrpcError, UNIMPLEMENTED};
+use crate::http::dial_error;
+
+/// An answer has seven bytes; the pod that sends it is not trusted.
+const ANSWER_BYTES_MAX: usize = 1024;
+
+pub(super) async fn check(
+    action: &GRPCAction,
+    pod: Option<IpAddr>,
+    limit: Duration,
+) -> ProbeOutcome {
+    let Some(address) = pod.zip(u16::try_from(action.port).ok()).map(SocketAddr::from) else {
+        return ProbeOutcome::Unknown("the probe's address or port is not known".to_owned());
+    };
+    let service = action.service.as_deref().unwrap_or_default();
+    match tokio::time::timeout(limit, ask(address, service)).await {
+        Ok(Ok(())) => ProbeOutcome::Success,
+        Ok(Err(error)) => ProbeOutcome::Failure(error.to_string()),
+        Err(_) => {
+            ProbeOutcome::Failure(format!("timeout: health rpc did not complete within {limit:?}"))
+        }
+    }
+}
+
+async fn ask(address: SocketAddr, service: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let stream = TcpStream::connect(address).await.map_err(|error| dial_error(address, &error))?;
+    let mut question = Message::default();
+    question.bytes(1, service.as_bytes());
+    let url = format!("http://{address}/grpc.health.v1.Health/Check");
+    let answer = match grpc::call(stream, &url, question, ANSWER_BYTES_MAX).await {
+        Err(GrpcError::Status { code: UNIMPLEMENTED, .. }) => {
+            return Err("this server does not implement the grpc health protocol".into());
+        }
+        Err(GrpcError::Status { code, .. }) => {
+            return Err(format!("health rpc failed with status {code}").into());
+        }
+        answer => answer?,
+    };
+    let status = match Fields::of(&answer).next() {
+        Some(Ok((1, Raw::Number(1)))) => return Ok(()),
+        Some(Ok((1, Raw::Number(2)))) => "NOT_SERVING",
+        _ => "UNKNOWN",
+    };
+    Err(format!("service unhealthy (responded with {status:?})").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use http_body_util::{BodyExt as _, Full};
+    use hyper::body::Incoming;
+    use hyper::server::conn::http2::Builder;
+    use hyper::service::service_fn;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn answer(
+        request: hyper::Request<Incoming>,
+    ) -> hyper::Result<
+        hyper::Response<impl hyper::body::Body<Data = Bytes, Error = std::convert::Infallible>>,
+    > {
+        assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
+        let (body, status) = match &*request.collect().await?.to_bytes() {
+            b"\0\0\0\0\x02\x0a\0" => ("\0\0\0\0\x02\x08\x01", 0),
+            b"\0\0\0\0\x05\x0a\x03ill" => ("\0\0\0\0\x02\x08\x02", 0),
+            _ => ("", 5),
+        };
+        let mut trailers = hyper::HeaderMap::new();
+        trailers.insert("grpc-status", status.into());
+        Ok(hyper::Response::new(Full::from(body).with_trailers(async { Some(Ok(trailers)) })))
+    }
+
+    #[tokio::test]
+    async fn grpc_probe_passes_only_if_its_service_serves() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
+        let address = listener.local_addr().expect("an address");
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let server = Builder::new(TokioExecutor::new());
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service_fn(answer)));
+            }
+        });
+        let failure = |words: &str| ProbeOutcome::Failure(words.to_owned());
+        for (service, outcome) in [
+            ("", ProbeOutcome::Success),
+            ("ill", failure(r#"service unhealthy (responded with "NOT_SERVING")"#)),
+            ("other", failure("health rpc failed with status 5")),
+        ] {
+            let action = serde_json::json!({"port": address.port(), "service": service});
+            let action = serde_json::from_value(action).expect("an action");
+            assert_eq!(check(&action, Some(address.ip()), Duration::from_secs(60)).await, outcome);
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! One member: the shipped store with its keys on a real disk, TLS to the others, the API's server, and the leader's controllers.
+//!
+//! It says on its standard output how it is reached, takes [`Order`]s on its standard input, and ends with that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, pending, ready};
+use podium_api::Pipeline;
+use podium_api::http::{Server, serve};
+use podium_api::seams::{SystemClock, SystemIds};
+use podium_api::streams::NoPodStreams;
+use podium_bootstrap::{
+    ClusterId, Fingerprint, Hello, Joined, MachineIdentity, MemberSet, Standing,
+};
+use podium_controllers::Settings;
+use podium_leader::{Leading, Surroundings};
+use podium_peer::{Applicant, NodeKey, Pace, Peers, Pinned, Protocol, Services, Session};
+use podium_store::disk::os::OsDisk;
+use podium_store::{
+    Encryption, Member, MemberId, Message, Role, Store, StoreHandle, TokioRuntime, Transport,
+    TransportError,
+};
+use podium_types::ObjectKey;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+#[path = "../../../../api/server/tests/support/pki.rs"]
+#[allow(dead_code, unreachable_pub, reason = "tests use more of it")]
+mod pki;
+
+/// The first word of a member's command line; its [`Place`] follows.
+pub(crate) const ROLE: &str = "member";
+const CLUSTER: ClusterId = ClusterId(1);
+/// An hour as it ships, which would be half of a run in which the state grows.
+const EVENTS_STAY: Duration = Duration::from_secs(120);
+
+static IS_CUT_OFF: AtomicBool = AtomicBool::new(false);
+static NEXT_SYNC_HANGS: AtomicBool = AtomicBool::new(false);
+
+/// Which member it is, and who the others are.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Place {
+    pub(crate) index: usize,
+    pub(crate) folder: PathBuf,
+    /// Of all: the address, and an identity key that serves this run alone.
+    pub(crate) members: Vec<(SocketAddr, Vec<u8>)>,
+}
+
+/// How its API is reached in this life.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Greeting {
+    pub(crate) address: SocketAddr,
+    pub(crate) authority_pem: String,
+    /// The administrator's certificate and key.
+    pub(crate) identity_pem: String,
+}
+
+/// What it is to do to itself.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Order {
+    /// Whether it neither hears the others nor is heard.
+    CutOff(bool),
+    /// Its next sync takes two seconds.
+    HangSync,
+    RotateKey,
+}
+
+pub(crate) async fn run(place: Place) -> anyhow::Result<()> {
+    let log = tracing_subscriber::fmt().with_env_filter("warn,openraft=error");
+    log.with_ansi(false).with_writer(std::io::stderr).init();
+    podium_init::heap::keep_small()?;
+    let (store, _peers) = open(&place).await?;
+    let handle: Arc<dyn StoreHandle> = Arc::new(store.clone());
+    let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
+    let config = podium_api::pipeline::Config::default();
+    let pipeline = Pipeline::new(Arc::clone(&handle), clock, ids, config);
+    let settings =
+        Settings { leader: name(place.index), event_ttl: EVENTS_STAY, ..Settings::default() };
+    let leading =
+        Leading { store: handle, pipeline: pipeline.clone(), settings, port: 6443, seats: None };
+    tokio::spawn(podium_leader::run(leading, Arc::new(Here)));
+    let (pki, listener) = (pki::Pki::new(), TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);
+    let admin = pki.self_signed(true);
+    let greeting = Greeting {
+        address: listener.local_addr()?,
+        authority_pem: pki.authority_pem(),
+        identity_pem: admin.certificate_pem + &admin.key.serialize_pem(),
+    };
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(pki.server_config()));
+    let server = Server::new(pipeline, Arc::new(NoPodStreams));
+    tokio::spawn(serve(listener, acceptor, server, pki.admin_key(), pending()));
+    println!("{}", serde_json::to_string(&greeting)?);
+    tokio::select! {
+        reason = store.failure() => bail!("the store has stopped: {reason}"),
+        ended = obey(&store) => ended,
+    }
+}
+
+pub(crate) fn name(index: usize) -> String {
+    format!("n{}", index + 1)
+}
+
+async fn obey(store: &Store<TokioRuntime>) -> anyhow::Result<()> {
+    let (heard, mut lines) = mpsc::unbounded_channel();
+    std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| heard.send(line).ok()));
+    while let Some(line) = lines.recv().await {
+        match serde_json::from_str(&line?)? {
+            Order::CutOff(is) => IS_CUT_OFF.store(is, Ordering::Relaxed),
+            Order::HangSync => NEXT_SYNC_HANGS.store(true, Ordering::Relaxed),
+            Order::RotateKey => store.rotate_key(0, 0).await?,
+        }
+    }
+    Ok(())
+}
+
+async fn open(place: &Place) -> anyhow::Result<(Store<TokioRuntime>, Peers)> {
+    let keys = place.members.iter().map(|(_, key)| NodeKey::from_pkcs8(key));
+    let keys: Vec<NodeKey> = keys.collect::<Result<_, _>>()?;
+    let member =
+        |(id, key): (u64, &NodeKey)| Member { id: MemberId(id), public_key: key.public().to_vec() };
+    let members: Vec<Member> = (1..).zip(&keys).map(member).collect();
+    let (me, door) = (&members[place.index], Arc::new(Door::default()));
+    let peers = Peers::start(peers(place, me, keys[place.index].clone()), door.clone()).await?;
+    let keys = members.iter().map(|it| (it.id, it.public_key.clone())).collect();
+    peers.pin(Pinned { cluster: Some(CLUSTER), keys });
+    // The disk's thread tells each sync before it answers.
+    let disk = OsDisk::open(&place.folder)?.timed(|_| {
+        if NEXT_SYNC_HANGS.swap(false, Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_secs(2));
+        }
+    });
+    let encryption =
+        Some(Encryption { random: Encryption::system_random, begins_seconds: Some(0) });
+    let config = podium_store::Config { encryption, ..podium_store::Config::new(me.id) };
+    let store = Store::open(config, Arc::new(disk), Arc::new(Cable(peers.transport()))).await?;
+    if place.index == 0 && store.status().role == Role::Blank {
+        store.initialise(members).await?;
+    }
+    // Nobody else sets it.
+    let _ = door.0.set(store.clone());
+    Ok((store, peers))
+}
+
+fn peers(place: &Place, me: &Member, key: NodeKey) -> podium_peer::Config {
+    let (listen, begun) = (place.members[place.index].0, Instant::now());
+    let machine = MachineIdentity {
+        member: me.id.0,
+        name: name(place.index),
+        public_key: me.public_key.clone(),
+    };
+    let standing = Standing::Member(CLUSTER);
+    podium_peer::Config {
+        key,
+        token: b"a token for a soak".to_vec(),
+        voter_token: None,
+        join_token: None,
+        listen,
+        addresses: vec![listen.ip()],
+        listed: place.members.iter().map(|(address, _)| *address).collect(),
+        hints: Vec::new(),
+        multicast: false,
+        pace: Pace::default(),
+        clock: Arc::new(move || begun.elapsed()),
+        hello: Hello { machine, expect: 3, standing, sees: BTreeMap::new(), choice: None },
+    }
+}
+
+/// The way out.
+#[derive(Debug)]
+struct Cable(Arc<dyn Transport>);
+
+impl Transport for Cable {
+    fn call(
+        &self,
+        to: MemberId,
+        message: Message,
+    ) -> BoxFuture<'static, Result<Message, TransportError>> {
+        if IS_CUT_OFF.load(Ordering::Relaxed) {
+            pending().boxed()
+        } else {
+            self.0.call(to, message)
+        }
+    }
+}
+
+/// The way in, for the store alone.
+#[derive(Default)]
+struct Door(OnceLock<Store<TokioRuntime>>);
+
+fn formed<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, String>> {
+    ready(Err("this cluster has its machines".to_owned())).boxed()
+}
+
+impl Services for Door {
+    fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), String>> {
+        formed()
+    }
+
+    fn narrow(&self, _: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
+        formed()
+    }
+
+    fn join(&self, _: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+        formed()
+    }
+
+    fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {
+        let store = self.0.get().filter(|_| !IS_CUT_OFF.load(Ordering::Relaxed));
+        async move { Some(store?.serve(from, message).await) }.boxed()
+    }
+
+    fn turn_away(&self, message: Message) -> Message {
+        message.turn_away(0)
+    }
+
+    fn knows(&self, _: &[u8]) -> bool {
+        false
+    }
+
+    fn votes(&self, _: Fingerprint) -> bool {
+        false
+    }
+
+    fn session(&self, _: Protocol, _: Session) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+}
+
+/// A leader that hears no beats, and so judges nobody.
+struct Here;
+
+impl Surroundings for Here {
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        tokio::time::sleep(span).boxed()
+    }
+
+    fn servers(&self) -> Vec<IpAddr> {
+        vec![Ipv4Addr::new(192, 0, 2, 1).into()]
+    }
+
+    fn servers_other_than(&self, _: Vec<IpAddr>) -> BoxFuture<'static, ()> {
+        pending().boxed()
+    }
+
+    fn unreadable(&self, key: &ObjectKey, reason: &str) {
+        tracing::error!(%key, reason, "an object does not fit its kind");
+    }
+
+    fn at_rest(&self, _: bool) {}
+}

@@ -1,0 +1,634 @@
+//! Putting a node together, in the order in which its parts need each other.
+
+mod authority;
+mod backup;
+mod balancer;
+mod disk_care;
+mod disks;
+mod filter;
+mod gateway;
+mod membership;
+mod netboot;
+mod paths;
+mod ranges;
+mod recorder;
+mod reporter;
+mod symptoms;
+mod telemetry;
+mod version;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use podium_agent::{Agent, AgentConfig, AgentEnv, ProcessLauncher};
+use podium_api::auth::certificate::AdminKey;
+use podium_api::certifier::Certifier;
+use podium_api::client::SharedClient;
+use podium_api::http::{OpenPath, Server, serve};
+use podium_api::machines::MachineStreams;
+use podium_api::seams::{Clock, Ids as _, SystemClock, SystemIds};
+use podium_api::streams::PodStreams;
+use podium_controllers::Settings;
+use podium_controllers::health::Timings;
+use podium_controllers::voters::Patience;
+use podium_dataplane::overlay::OverlayMode;
+use podium_images::Images;
+use podium_init::config::{MachineConfig, PEER_PORT};
+use podium_init::protocol::Status as MachineStatus;
+use podium_leader::{Leading, Seats};
+use podium_store::{Electorate as _, MemberId, Mirror, Store, StoreHandle, TokioRuntime};
+use podium_uplink::crowd;
+use podium_uplink::names::Names;
+use tokio::sync::watch;
+
+use crate::authority::{ServerNames, Shown};
+use crate::cluster::{Cluster, Meeting, Opened, Options};
+use crate::directory::{self, Directory};
+use crate::families::{self, Families};
+use crate::health::Checkup;
+use crate::heartbeat::{Board, Heart, KnownVoters};
+use crate::images::{ImageCollection, LocalImages, Neighbourhood};
+use crate::init_events::{self, InitEvents};
+use crate::lead::Here;
+use crate::machines::local::AUDIT_FOLDER;
+use crate::machines::orders;
+use crate::manifests;
+use crate::name;
+use crate::names;
+use crate::network::{Network, SharedDataplane};
+use crate::os::Os;
+use crate::overlay::{self, Published};
+use crate::pod_certificates::PodCertificates;
+use crate::prover::Prover;
+use crate::recovery::Recoverer;
+use crate::references::Replica;
+use crate::register::{Marks, Registration};
+use crate::services::{self, ThisNode};
+use crate::sessions::Sessions;
+use crate::signer::{self, Signer};
+use crate::sinks::{Events, Statuses};
+use crate::streams::local::Streams;
+use crate::streams::proxy::PodStreamProxy;
+use crate::tokens::PodTokens;
+use crate::withdrawal::Progress;
+use crate::worker::{self, NodeService};
+use crate::workload;
+
+use membership::{Membership, VoterParts};
+use ranges::Ranges;
+use reporter::Said;
+
+const STATE: &str = "/var/lib/podium";
+/// The API's port on every node.
+const API_PORT: u16 = 6443;
+/// DHCP on an emulated machine takes a few seconds; a cable may be plugged in much later, and then the node goes on.
+const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
+/// Between the end of the pods and the end of this process.
+const CLOSING: Duration = Duration::from_secs(1);
+
+/// Told why the program has to begin anew.
+pub(crate) type Anew = watch::Sender<Option<&'static str>>;
+
+/// What the parts share.
+struct Parts {
+    config: MachineConfig,
+    machine_status: MachineStatus,
+    machine: InitEvents,
+    name: String,
+    /// What this machine has of the cluster's state.
+    state: Arc<dyn StoreHandle>,
+    /// The same on a worker.
+    mirror: Option<Mirror>,
+    client: SharedClient,
+    clock: Arc<dyn Clock>,
+    cluster: Cluster,
+    /// None on a worker.
+    voter: Option<VoterParts>,
+    published: watch::Receiver<crate::authority::Published>,
+    directory: watch::Receiver<Directory>,
+    cut_off: watch::Sender<Option<String>>,
+    /// Once the heart beats, and since when.
+    board: Arc<std::sync::OnceLock<(Arc<Board>, tokio::time::Instant)>>,
+    checkup: Arc<Checkup>,
+    dataplane: SharedDataplane,
+    disks: Arc<podium_disks::Disks>,
+    ranges: Ranges,
+    families: watch::Receiver<Families>,
+    overlay: OverlayMode,
+    /// What the name server has seen: counts, and who is silent.
+    dns: Arc<podium_dns::Observed>,
+    /// Between the API and the shipper.
+    spans: Arc<podium_telemetry::spans::Spans>,
+}
+
+/// Runs the node until the machine ends, or the store does: without it nothing here does its work, and a new process may have a
+/// store again. Pods are left as they are.
+pub(crate) async fn run() -> anyhow::Result<()> {
+    let started = Instant::now();
+    crate::disks::thaw();
+    rustls::crypto::ring::default_provider()
+        .install_default()
+        .map_err(|_| anyhow::anyhow!("TLS is set up twice"))?;
+    let (config, status) = init_events::introduce().await?;
+    let machine = init_events::listen()?;
+    let said = Said::start(&machine, status.hostname, config.timings.factor.max(1), started);
+    let options = Options {
+        state: STATE.into(),
+        expect: config.cluster.expect,
+        encrypts: crate::store_key::is_the_only_version(&status.slots),
+        factor: config.timings.factor.max(1),
+    };
+    let opened = Opened::open(options).await?;
+    tracing::info!(milliseconds = started.elapsed().as_millis(), "the store is open");
+    let failure = opened.failure();
+    let (anew, mut begins_anew) = watch::channel(None);
+    tokio::select! {
+        ended = enter(config, machine, opened, said, (started, anew)) => ended,
+        reason = failure => bail!("the store has stopped, and the node with it: {reason}"),
+        Ok(why) = begins_anew.wait_for(Option::is_some) => {
+            tracing::info!("{}; the node begins anew, and its pods go on", (*why).unwrap_or_default());
+            Ok(())
+        }
+    }
+}
+
+/// Takes this machine's place in its cluster, and runs what it is there for.
+async fn enter(
+    config: MachineConfig,
+    mut machine: InitEvents,
+    opened: Opened,
+    said: Said,
+    (started, anew): (Instant, Anew),
+) -> anyhow::Result<()> {
+    let Said { name: named, no_place, trouble, cut_off, registered, checkup } = said;
+    wait_for_address(&mut machine).await;
+    // With an address comes what DHCP calls the machine.
+    let (_, machine_status) = init_events::introduce().await?;
+    let configured = config.machine.hostname.as_deref();
+    let name =
+        name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
+    named.send_replace(name.clone());
+    let meeting = Meeting {
+        name: name.clone(),
+        token: config.cluster.token.as_bytes().to_vec(),
+        voter_token: config.cluster.voter_token.as_ref().map(|it| it.as_bytes().to_vec()),
+        join_token: config.cluster.join_token.as_ref().map(|it| it.as_bytes().to_vec()),
+        listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
+        addresses: machine.addresses.clone(),
+        listed: config.cluster.peers.clone(),
+        multicast: true,
+        trouble,
+    };
+    let cluster = unless_ending(&machine, opened.meet(meeting)).await?;
+    let Some(cluster) = cluster else { return Ok(()) };
+    if cluster.joined.is_none() {
+        // Nobody else sets it.
+        let _ = checkup.store.set(Arc::clone(&cluster.store));
+    }
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
+    let entering = async {
+        match &cluster.joined {
+            None => membership::voter(&config, &name, &cluster, &clock, (&no_place, anew)).await,
+            Some(joined) => membership::worker(&name, &cluster, joined, anew),
+        }
+    };
+    let Some(membership) = unless_ending(&machine, entering).await? else {
+        cluster.store.shutdown().await;
+        return Ok(());
+    };
+    let Membership { state, mirror, client, published, directory, voter, node_pods } = membership;
+    let ranges = Ranges::new(&config, node_pods)?;
+    let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
+    let parts = Parts {
+        families: families::follow(Arc::clone(&state), ranges.ipv4()),
+        disks: disks::open(&config),
+        config,
+        machine_status,
+        machine,
+        name,
+        state,
+        mirror,
+        client,
+        clock,
+        cluster,
+        voter,
+        published,
+        directory,
+        cut_off,
+        board: Arc::default(),
+        checkup,
+        dataplane: Arc::new(Mutex::new(paths::open_dataplane(ranges, &overlay)?)),
+        ranges,
+        overlay,
+        dns: Arc::default(),
+        spans: Arc::default(),
+    };
+    tracing::info!(
+        milliseconds = started.elapsed().as_millis(),
+        pods = %ranges.node_pods,
+        "this machine has its place in the cluster"
+    );
+    parts.start(registered).await
+}
+
+/// Waits for `work`, or until the machine ends: then there is nothing.
+async fn unless_ending<T>(
+    machine: &InitEvents,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<Option<T>> {
+    let mut ending = machine.ending.clone();
+    tokio::select! {
+        done = work => done.map(Some),
+        _ = ending.wait_for(Option::is_some) => Ok(None),
+    }
+}
+
+async fn wait_for_address(machine: &mut InitEvents) {
+    while machine.addresses.borrow().is_empty() {
+        tokio::select! {
+            changed = machine.addresses.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            () = tokio::time::sleep(ADDRESS_REMINDER) => tracing::warn!("this machine has no address yet"),
+        }
+    }
+}
+
+impl Parts {
+    async fn start(mut self, registered: watch::Sender<bool>) -> anyhow::Result<()> {
+        podium_images::set_panic_boundary(|work| {
+            let _logged = podium_types::containment::contain("images", work);
+        });
+        let images = self.open_images()?;
+        let progress = Progress::new(&self.name, self.directory.clone());
+        if self.voter.is_some() {
+            tokio::spawn(Arc::clone(&progress).follow(Arc::clone(&self.state)));
+        }
+        let agent = self.start_agent(images.clone(), Arc::clone(&progress)).await?;
+        let os = self.start_os(images.clone(), registered.subscribe());
+        let collection = ImageCollection {
+            images: images.clone(),
+            agent: agent.clone(),
+            client: Arc::clone(&self.client),
+            clock: Arc::clone(&self.clock),
+            name: self.name.clone(),
+        };
+        tokio::spawn(collection.run());
+        let handle = Arc::clone(&self.state);
+        self.start_gateway(&progress);
+        tokio::spawn(services::run(
+            Arc::clone(&handle),
+            ThisNode::new(self.name.clone(), API_PORT),
+            (self.machine.addresses.clone(), self.families.clone()),
+            Arc::clone(&self.dataplane),
+            Arc::clone(&progress),
+        ));
+        tokio::spawn(services::ranges::run(Arc::clone(&handle), Arc::clone(&self.dataplane)));
+        let overlay = self.start_paths(agent.clone());
+        let nameservers = self.machine.nameservers.clone();
+        let place = (self.ranges.dns, self.ranges.cluster_pods);
+        names::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
+        // Nobody else sets it.
+        let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay));
+        let _ = self.checkup.directory.set(self.directory.clone());
+        self.start_netboot();
+        let board = self.start_heart(&registered, Arc::clone(&progress));
+        let _ = self.checkup.board.set(Arc::clone(&board));
+        let handed_over = self.start_announcer(Arc::clone(&board));
+        let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
+        let (copies, machine) =
+            self.start_recorder(Arc::clone(&os), agent.clone(), images, progress);
+        let sessions = Sessions {
+            names: Names::follow(self.directory.clone()),
+            voters: self.cluster.voters.clone(),
+            desk: self.voter.as_ref().map(|voter| {
+                let members = self.cluster.former.members();
+                NodeService::start(voter.pipeline.clone(), members, voter.authority.clone())
+            }),
+            board: Arc::clone(&board),
+            streams: Arc::clone(&streams),
+            os: Arc::clone(&os),
+            machine: Arc::clone(&machine),
+            copies,
+        };
+        // Nobody else sets it.
+        let _ = self.cluster.former.sessions.set(Arc::new(sessions));
+        tokio::spawn(workload::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
+        tokio::spawn(self.registration(agent.clone(), &os).run(registered));
+        let (close, closed) = watch::channel(false);
+        let server = match &self.voter {
+            Some(voter) => {
+                let streams = self.all_pods(streams);
+                voter.https.reach_pods_by(Arc::clone(&streams));
+                self.start_leading(voter, Arc::clone(&board), self.machines(Arc::clone(&machine)));
+                self.start_server(voter, (streams, machine), board, closed).await?
+            }
+            None => self.start_door(closed).await?,
+        };
+        let ended = self.machine.ending.wait_for(Option::is_some).await;
+        let Some(grace) = ended.ok().and_then(|ended| *ended) else {
+            bail!("PID 1 is not heard any more");
+        };
+        let left = agent.shutdown(grace.saturating_sub(CLOSING)).await;
+        tracing::info!(left, "the pods have ended");
+        handed_over.await;
+        close.send_replace(true);
+        // What is not closed by then, the end of the process closes.
+        let _ = tokio::time::timeout(CLOSING, server).await;
+        if let Some(voter) = &self.voter {
+            hand_over(&voter.store).await;
+            voter.store.shutdown().await;
+        }
+        Ok(())
+    }
+
+    /// The streams of the pods of all nodes.
+    fn all_pods(&self, local: Arc<dyn PodStreams>) -> Arc<dyn PodStreams> {
+        let (peers, directory) = (Arc::clone(&self.cluster.peers), self.directory.clone());
+        Arc::new(PodStreamProxy { name: self.name.clone(), local, peers, directory })
+    }
+
+    /// Leads whenever this member does.
+    fn start_leading(
+        &self,
+        voter: &VoterParts,
+        board: Arc<Board>,
+        machines: Arc<dyn MachineStreams>,
+    ) {
+        let leading = Leading {
+            store: Arc::clone(&self.state),
+            pipeline: voter.pipeline.clone(),
+            settings: Settings {
+                leader: self.name.clone(),
+                eviction_seconds: self.config.cluster.node_eviction_seconds,
+                on_cloud: crate::maintenance::is_on_cloud(),
+                ..Settings::default()
+            },
+            port: API_PORT,
+            seats: Some(Seats {
+                electorate: voter.store.clone(),
+                ids: Arc::new(|_| MemberId(SystemIds.random() as u64)),
+                patience: Patience::default(),
+                most: self.config.cluster.voters.map(|most| most as usize),
+            }),
+        };
+        let aggregator = Arc::clone(&voter.aggregator);
+        let metrics = Arc::clone(&voter.metrics);
+        let here = Arc::new(Here { servers: self.servers(), board, machines, aggregator, metrics });
+        self.lead(voter, leading, here);
+        tokio::spawn(manifests::run(manifests::Maker {
+            manifests: self.config.cluster.manifests.clone(),
+            pipeline: voter.pipeline.clone(),
+            client: Arc::clone(&self.client),
+        }));
+        tokio::spawn(signer::run(Signer {
+            pipeline: voter.pipeline.clone(),
+            authority: Arc::clone(&voter.authority),
+        }));
+    }
+
+    /// On a worker, the API's port leads to a voter.
+    async fn start_door(
+        &self,
+        mut closed: watch::Receiver<bool>,
+    ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
+        let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
+        let listener =
+            podium_peer::bind(address).with_context(|| format!("pass the API on at {address}"))?;
+        let (directory, own) = (self.directory.clone(), self.machine.addresses.clone());
+        let voters = move || {
+            let (directory, own) = (directory.borrow(), own.borrow());
+            let voters = directory.values().filter(|entry| entry.voter);
+            let first = voters.filter_map(|entry| entry.address_for(&own));
+            first.map(|address| SocketAddr::new(address, API_PORT)).collect()
+        };
+        Ok(tokio::spawn(async move {
+            tokio::select! {
+                never = worker::door::run(listener, voters) => never,
+                _ = closed.wait_for(|closed| *closed) => {}
+            }
+        }))
+    }
+
+    /// Tells the voters that this node lives, and hears the others.
+    fn start_heart(&self, registered: &watch::Sender<bool>, progress: Arc<Progress>) -> Arc<Board> {
+        let timings = Timings::default().scaled(self.config.timings.factor);
+        let board = Board::new(&self.name, timings, Arc::clone(&self.clock), progress);
+        self.board.get_or_init(|| (Arc::clone(&board), tokio::time::Instant::now()));
+        let voters = derived(&self.directory, &self.machine.addresses, |directory, _| {
+            let voters = directory.iter().filter(|(_, entry)| entry.voter);
+            voters.map(|(name, _)| name.clone()).collect()
+        });
+        let reach = KnownVoters {
+            way: Arc::clone(&self.cluster.uplink),
+            directory: self.directory.clone(),
+        };
+        let heart = Heart {
+            board: Arc::clone(&board),
+            voters,
+            reach: Arc::new(reach),
+            ready: registered.subscribe(),
+            cut_off: self.cut_off.clone(),
+        };
+        tokio::spawn(heart.run());
+        tokio::spawn(crowd::follow(Arc::downgrade(&self.cluster.peers), self.directory.clone()));
+        board
+    }
+
+    fn open_images(&self) -> anyhow::Result<Images> {
+        let config = crate::images::config(&self.config);
+        let folder = Path::new(STATE).join("images");
+        orders::forget_images(&folder, &self.machine_status.boot_id)
+            .context("forget the images")?;
+        Images::open(folder, config).context("open the images")
+    }
+
+    async fn start_agent(&self, images: Images, progress: Arc<Progress>) -> anyhow::Result<Agent> {
+        let addresses = paths::for_pods(&self.machine.addresses.borrow());
+        let mut config =
+            AgentConfig::shipped(self.name.clone(), addresses, vec![IpAddr::V4(self.ranges.dns)]);
+        config.withdraw_limit = config.withdraw_limit.saturating_mul(self.config.timings.factor);
+        let file = PathBuf::from(STATE).join("network").join("addresses.json");
+        std::fs::create_dir_all(Path::new(STATE).join("network"))?;
+        let store = Arc::clone(&self.state);
+        let network = Network::open(
+            Arc::clone(&self.dataplane),
+            self.ranges.node_pods,
+            file,
+            (Arc::clone(&store), progress),
+        )?;
+        let neighbourhood = Neighbourhood {
+            name: self.name.clone(),
+            client: Arc::clone(&self.client),
+            state: Arc::clone(&self.state),
+            peers: Arc::clone(&self.cluster.peers),
+            directory: self.directory.clone(),
+        };
+        let (drivers, start_disks) = self.disks();
+        let env = AgentEnv {
+            drivers,
+            storage: Arc::new(crate::claims::Storage::new(&store, &self.client)),
+            objects: Arc::new(Replica::new(store)),
+            statuses: Arc::new(Statuses::new(Arc::clone(&self.client))),
+            events: Arc::new(Events::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
+            network: Arc::new(self.start_filter(network)?),
+            images: Arc::new(LocalImages::new(images, neighbourhood)),
+            tokens: Arc::new(PodTokens {
+                client: Arc::clone(&self.client),
+                published: self.published.clone(),
+            }),
+            certificates: Arc::new(PodCertificates {
+                client: Arc::clone(&self.client),
+                node: self.name.clone(),
+            }),
+            launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
+        };
+        Agent::start(config, env).await.inspect(start_disks).context("start the agent")
+    }
+
+    /// The addresses at which the API is served, as voters come and go.
+    fn servers(&self) -> watch::Receiver<Vec<IpAddr>> {
+        let name = self.name.clone();
+        derived(&self.directory, &self.machine.addresses, move |directory, own| {
+            directory::servers(directory, &name, own)
+        })
+    }
+
+    /// The names of this node's API, as machines come and go.
+    fn server_names(&self) -> watch::Receiver<ServerNames> {
+        let (node, service, pods) = (self.name.clone(), self.ranges.kubernetes, self.ranges.node);
+        derived(&self.directory, &self.machine.addresses, move |directory, own| {
+            let others = || directory::named(directory).filter(|(name, _)| **name != node);
+            let mut machine = own.to_vec();
+            machine.push(IpAddr::V4(pods));
+            ServerNames {
+                node: node.clone(),
+                machine,
+                others: others().map(|(name, _)| name.clone()).collect(),
+                other_addresses: others().flat_map(|(_, it)| it.addresses.clone()).collect(),
+                service,
+            }
+        })
+    }
+
+    /// Whether this machine votes; asked whenever it matters.
+    fn is_voter(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
+        let state = Arc::clone(&self.state);
+        Box::new(move || {
+            let status = state.status();
+            status.membership.is_voter(status.member)
+        })
+    }
+
+    fn registration(&self, agent: Agent, os: &Os) -> Registration {
+        let (findings, path_mtu) = self.start_symptoms(agent.clone());
+        Registration {
+            client: Arc::clone(&self.client),
+            clock: Arc::clone(&self.clock),
+            findings,
+            path_mtu,
+            agent,
+            name: self.name.clone(),
+            pod_cidr: self.ranges.node_pods.to_string(),
+            identity: self.cluster.identity.key.public().to_vec(),
+            voter: self.is_voter(),
+            machine: self.machine_status.clone(),
+            addresses: self.machine.addresses.clone(),
+            overlay: Published::new(&self.overlay),
+            os: os.status(),
+            store_key: self.start_rotator(os),
+            marks: Marks::of(&self.config.machine),
+            in_cloud: self.config.cluster.external_cloud,
+            config_stays: self.machine.config_stays.clone(),
+        }
+    }
+
+    async fn start_server(
+        &self,
+        voter: &VoterParts,
+        (streams, machine): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>),
+        board: Arc<Board>,
+        mut closed: watch::Receiver<bool>,
+    ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
+        let admin = AdminKey(self.config.cluster.admin_key.clone());
+        let names = self.with_api_names(self.server_names());
+        let shown = Shown::start(Arc::clone(&voter.authority), names)?;
+        let (roots, own) = (Arc::clone(&voter.authority), shown.clone());
+        let token = self.config.cluster.token.as_bytes();
+        let prover = Prover::new(token, move || roots.pem(), move || own.certificate());
+        let authority = OpenPath {
+            path: podium_init::authority::PATH,
+            parameter: podium_init::authority::NONCE_PARAMETER,
+            answer: Box::new(move |nonce| prover.answer(nonce)),
+        };
+        let pipeline = voter.pipeline.clone().with_beats(board);
+        let server = Server::with_open_path(pipeline, streams, Some(authority));
+        let acceptor = self.secure(voter, &server, shown, &admin)?;
+        server.recover_by(Arc::new(Recoverer {
+            name: self.name.clone(),
+            former: Arc::clone(&self.cluster.former),
+            store: Arc::clone(&voter.store),
+            anew: voter.anew.clone(),
+        }));
+        self.start_backups(voter, &server, Arc::clone(&machine));
+        server.ask_machines_by(self.machines(machine));
+        server.audit_into(AUDIT_FOLDER.into());
+        server.observe_by(voter.metrics.clone(), Arc::clone(&self.spans));
+        voter.aggregate(&server);
+        server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
+        let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
+        let listener =
+            podium_peer::bind(address).with_context(|| format!("serve the API at {address}"))?;
+        let shutdown = async move {
+            let _ = closed.wait_for(|closed| *closed).await;
+        };
+        Ok(tokio::spawn(serve(listener, acceptor, server, admin, shutdown)))
+    }
+}
+
+/// A leader that ends in order asks another voter to lead, so that nobody waits for an election.
+async fn hand_over(store: &Store<TokioRuntime>) {
+    let standing = store.standing();
+    let heir = store.roll().and_then(|roll| roll.heir());
+    if let Some(heir) = heir
+        && store.hand_over(heir).await.is_ok()
+    {
+        // If it has not happened by then, there is an election after all.
+        let _ = tokio::time::timeout(CLOSING, store.standing_other_than(standing)).await;
+    }
+}
+
+/// What follows from the machines of the cluster and this machine's addresses, kept true.
+fn derived<T: PartialEq + Send + Sync + 'static>(
+    directory: &watch::Receiver<Directory>,
+    addresses: &watch::Receiver<Vec<IpAddr>>,
+    from: impl Fn(&Directory, &[IpAddr]) -> T + Send + 'static,
+) -> watch::Receiver<T> {
+    let (mut directory, mut addresses) = (directory.clone(), addresses.clone());
+    let (sender, receiver) =
+        watch::channel(from(&directory.borrow_and_update(), &addresses.borrow_and_update()));
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                Ok(()) = directory.changed() => {}
+                Ok(()) = addresses.changed() => {}
+                () = sender.closed() => return,
+                else => return,
+            }
+            let new = from(&directory.borrow_and_update(), &addresses.borrow_and_update());
+            sender.send_if_modified(|known| {
+                let news = *known != new;
+                if news {
+                    *known = new;
+                }
+                news
+            });
+        }
+    });
+    receiver
+}

@@ -1,0 +1,188 @@
+//! A machine's way into its cluster: with a replica and the API, or following some voter.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use podium_api::Pipeline;
+use podium_api::callbacks::Https;
+use podium_api::client::Enrolment;
+use podium_api::client::{SharedClient, Voter};
+use podium_api::http::{Aggregator, Server};
+use podium_api::seams::{Clock, SystemIds};
+use podium_bootstrap::{Joined, MemberList};
+use podium_init::config::MachineConfig;
+use podium_link::Cidr;
+use podium_store::{HistoryLimits, Mirror, Store, StoreHandle, TokioRuntime};
+use tokio::sync::watch;
+
+use super::ranges::pipeline_config;
+use super::{Anew, STATE};
+use crate::addresses;
+use crate::authority::{Authority, Published, front_proxy};
+use crate::cluster::Cluster;
+use crate::credential::Keeper;
+use crate::directory::{self, Directory};
+use crate::enroller::{self, Enroller};
+use crate::enrolment;
+use crate::metrics::voter::VoterMetrics;
+use crate::tokens;
+use crate::voters::VoterKeyCache;
+use crate::worker::{self, AnyVoter, Remote};
+
+/// What a machine is of the cluster.
+pub(super) struct Membership {
+    pub(super) state: Arc<dyn StoreHandle>,
+    /// The same on a worker.
+    pub(super) mirror: Option<Mirror>,
+    pub(super) client: SharedClient,
+    /// What the API's servers and tokens are known by.
+    pub(super) published: watch::Receiver<Published>,
+    pub(super) directory: watch::Receiver<Directory>,
+    pub(super) voter: Option<VoterParts>,
+    pub(super) node_pods: Cidr,
+}
+
+/// What only a machine with a replica has.
+pub(super) struct VoterParts {
+    pub(super) store: Arc<Store<TokioRuntime>>,
+    pub(super) pipeline: Pipeline,
+    /// How the pipeline calls servers of others.
+    pub(super) https: Arc<Https>,
+    pub(super) authority: Arc<Authority>,
+    pub(super) aggregator: Arc<Aggregator>,
+    pub(super) metrics: Arc<VoterMetrics>,
+    pub(super) anew: Anew,
+}
+
+impl VoterParts {
+    /// Makes the servers of APIServices a part of this one, once pods can be reached.
+    pub(super) fn aggregate(&self, server: &Server) {
+        server.aggregate_by(Arc::clone(&self.aggregator));
+        let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
+        tokio::spawn(front_proxy::aggregate(aggregator, self.store.clone(), clients));
+    }
+}
+
+pub(super) fn any_voter(cluster: &Cluster) -> AnyVoter {
+    let (way, voters) = (Arc::clone(&cluster.uplink), cluster.voters.clone());
+    // So that not all follow the same.
+    let first = cluster.identity.key.fingerprint().0[0];
+    AnyVoter { way, voters, turn: AtomicUsize::new(first.into()) }
+}
+
+/// A machine with a replica: it has the API, and gives itself its place.
+pub(super) async fn voter(
+    config: &MachineConfig,
+    name: &str,
+    cluster: &Cluster,
+    clock: &Arc<dyn Clock>,
+    (no_place, anew): (&watch::Sender<Option<String>>, Anew),
+) -> anyhow::Result<Membership> {
+    let store = Arc::clone(&cluster.store);
+    let state: Arc<dyn StoreHandle> = store.clone();
+    let (clock, ids) = (Arc::clone(clock), Arc::new(SystemIds));
+    let own_authorities = config.machine.certificates.clone().unwrap_or_default();
+    let https = Arc::new(Https::new(Arc::clone(&state)).trusting(own_authorities));
+    let expressions = podium_cel::Pool::new(
+        &[podium_cel::ROLE],
+        podium_cel::Limits::within(crate::os::free_memory_bytes()),
+    );
+    let pipeline = Pipeline::new(Arc::clone(&state), clock, ids, pipeline_config(config)?)
+        .with_expressions(Arc::new(expressions))
+        .with_callbacks(https.clone())
+        .with_leaders(cluster.former.clone());
+    let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), name));
+    let key = cluster.identity.key.public().to_vec();
+    let in_cloud = config.cluster.external_cloud;
+    let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
+    let authority = Arc::new(Authority::obtain(&*state).await?);
+    tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
+    tokens::prepare(Arc::clone(&state)).await;
+    let node_pods = enrolment::enrol(&enrolment, &client, || state.local(), no_place).await;
+    let directory = directory::follow(Arc::clone(&state), &cluster.voters);
+    tokio::spawn(enroller::found_token(pipeline.clone()));
+    tokio::spawn(addresses::prove(
+        Arc::clone(&state),
+        Arc::clone(&client),
+        Arc::clone(&cluster.peers),
+    ));
+    let admission = Enroller {
+        pipeline: pipeline.clone(),
+        cluster: cluster.id,
+        authority_pem: authority.pem(),
+        voters: cluster.voters.clone(),
+        in_cloud,
+    };
+    // Nobody else sets it.
+    let _ = cluster.former.join_handler.set(Arc::new(admission));
+    let place = Joined {
+        cluster: cluster.id,
+        authority_pem: authority.pem(),
+        pods: node_pods.to_string(),
+        voters: Vec::new(),
+    };
+    let (seating, member, others) =
+        (Arc::clone(&cluster.seating), Arc::clone(&store), any_voter(cluster));
+    let held = anew.clone();
+    tokio::spawn(async move {
+        held.send_replace(Some(seating.hold(&member, &others, place).await));
+    });
+    let published = Published::at_first(&authority.pem()).follow(Arc::clone(&state));
+    let aggregator = Aggregator::new(pipeline.clone());
+    let metrics = VoterMetrics::start(Arc::clone(&state));
+    let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, metrics, anew });
+    Ok(Membership { state, mirror: None, client, published, directory, voter, node_pods })
+}
+
+/// A machine without: it follows its share of the state from some voter, and calls some voter.
+pub(super) fn worker(
+    name: &str,
+    cluster: &Cluster,
+    joined: &Joined,
+    anew: Anew,
+) -> anyhow::Result<Membership> {
+    let mirror = Mirror::new(cluster.identity.member, HistoryLimits::default());
+    let state: Arc<dyn StoreHandle> = Arc::new(mirror.clone());
+    let directory = directory::follow(Arc::clone(&state), &cluster.voters);
+    let dial = Arc::new(any_voter(cluster));
+    let client: SharedClient = Arc::new(Remote::new(dial.clone()));
+    let at_first = Published::at_first(&joined.authority_pem);
+    let published = at_first.clone().follow(Arc::clone(&state));
+    tokio::spawn(keep_credential(name.to_owned(), at_first, Arc::clone(&state), dial.clone()));
+    let mut hearsay =
+        VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
+    let (members, told) = watch::channel(MemberList::default());
+    let former = Arc::clone(&cluster.former);
+    let hear = move |list: MemberList| {
+        former.told_term.fetch_max(list.at.term, Ordering::Relaxed);
+        hearsay.told(list.voters());
+        members.send_replace(list);
+    };
+    let followed = mirror.clone();
+    tokio::spawn(async move { worker::follow(dial, followed, hear).await });
+    let seating = Arc::clone(&cluster.seating);
+    tokio::spawn(async move { anew.send_replace(Some(seating.take(told).await)) });
+    let pods: Cidr = joined.pods.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
+    Ok(Membership {
+        state,
+        mirror: Some(mirror),
+        client,
+        published,
+        directory,
+        voter: None,
+        node_pods: pods,
+    })
+}
+
+/// Once the state is there: the authority may be another than when this machine joined.
+async fn keep_credential(
+    name: String,
+    at_first: Published,
+    state: Arc<dyn StoreHandle>,
+    dial: Arc<dyn worker::Dial>,
+) {
+    crate::follow::first_known(&*state).await;
+    let identity = Path::new(STATE).join("identity");
+    Keeper::new(&identity, &name, at_first.follow(state), dial).run(watch::Sender::new(None)).await;
+}

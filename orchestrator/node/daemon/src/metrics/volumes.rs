@@ -1,0 +1,49 @@
+//! How the cluster's replicated volumes stand, in sums: which one it is, its claim says.
+
+use std::collections::BTreeMap;
+
+use podium_controllers::scheduler::filter;
+use podium_store::View;
+use podium_telemetry::Page;
+use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::kinds::podium::replicated_volume::standing::Standing;
+
+const STATES: [(Standing, &str); 3] = [
+    (Standing::Protected, "protected"),
+    (Standing::Degraded, "degraded"),
+    (Standing::Closed, "closed"),
+];
+
+/// All are zero on a voter that does not lead, so that a sum over all voters is right.
+pub(super) fn write(page: &mut Page, state: &View, leads: bool) {
+    let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
+    let stored = state.range(&prefix).take_while(|_| leads);
+    let volumes =
+        stored.filter_map(|it| serde_json::from_slice::<ReplicatedVolume>(&it.value).ok());
+    let is_ready = |name: &str| {
+        let stored = state.get(&ObjectKey::new(resources::NODES, "", name).storage_key());
+        let node = stored.and_then(|it| serde_json::from_slice::<Node>(&it.value).ok());
+        node.is_some_and(|node| filter::ready(&node))
+    };
+    let (mut ready, mut standings, mut behind) = (BTreeMap::new(), Vec::new(), 0_u64);
+    for volume in volumes {
+        for copy in volume.spec.members() {
+            ready.entry(copy.node_name.clone()).or_insert_with(|| is_ready(&copy.node_name));
+            behind =
+                behind.saturating_add(volume.status.copy(copy.id).lag.bytes.unwrap_or_default());
+        }
+        standings.push(Standing::of(&volume, |node| ready.get(node) == Some(&true)));
+    }
+    page.gauge("podium_replicated_volumes", "Volumes with all, fewer or no copies in sync.");
+    for (standing, state) in STATES {
+        page.count(
+            &[("state", state)],
+            standings.iter().filter(|it| **it == standing).count() as u64,
+        );
+    }
+    page.gauge("podium_replicated_behind_bytes", "What their copies are known to lack.");
+    page.count(&[], behind);
+}

@@ -1,0 +1,101 @@
+//! What follows the end of a container: by its own rules, by its pod's annotations, and when its node has ended it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_pod_lifecycle::{Phase, PodEvent, Refusal};
+use podium_types::kinds::core::pod::restart_delay::{FIRST, LONGEST};
+use serde_json::{Value, json};
+
+use super::runtime::{Behaviour, Node, Script, pod};
+
+const A_WHILE: Duration = Duration::from_secs(20);
+const DISRUPTED: &str = "DisruptionTarget TerminationByKubelet";
+
+fn running(pod: Value, behaviours: Vec<Behaviour>) -> Node {
+    let containers = [("c".to_owned(), behaviours)].into();
+    let mut node = Node::new(pod, Script { containers, ..Script::default() });
+    node.bind(Ok(()));
+    node.run_until("running", |node| node.is_running("c"));
+    node
+}
+
+/// The seconds that a container waits after each of these runs.
+fn waits(annotations: Value, runs: &[u64]) -> Vec<u64> {
+    let crashes = runs.iter().map(|seconds| Behaviour::exit(*seconds, 1)).collect();
+    let mut node = running(pod(&[], &["c"], "Always"), crashes);
+    node.edit(|pod| pod["metadata"]["annotations"] = annotations);
+    node.run_until("a crash loop", |node| node.waiting_reason("c").is_some());
+    node.restart_program();
+    node.run_until("all runs", |node| node.start_times.len() > runs.len());
+    let times: Vec<_> = node.start_times.values().map(Duration::as_secs).collect();
+    times.windows(2).zip(runs).map(|(pair, ran)| pair[1] - pair[0] - ran).collect()
+}
+
+#[test]
+fn pod_says_how_long_its_crashed_containers_wait() {
+    assert_eq!(waits(json!({FIRST: "2", LONGEST: "5"}), &[1; 5]), [0, 2, 4, 5, 5]);
+    assert_eq!(waits(json!({LONGEST: "1"}), &[5; 3]), [0, 1, 1]);
+    assert_eq!(waits(json!({FIRST: "900"}), &[1; 3]), [0, 900, 900]);
+}
+
+#[test]
+fn container_that_ran_well_waits_less() {
+    assert_eq!(waits(json!({}), &[1, 1, 59, 60, 1, 1, 1]), [0, 10, 20, 0, 1, 2, 4]);
+}
+
+#[test]
+fn rules_of_a_container_come_before_its_policy_and_that_before_the_pods() {
+    for (operator, code, starts) in [("In", 42, 2), ("In", 1, 1), ("NotIn", 42, 1), ("NotIn", 0, 2)]
+    {
+        let mut pod = pod(&[], &["c"], "Always");
+        let rule =
+            json!({"action": "Restart", "exitCodes": {"operator": operator, "values": [42]}});
+        pod["spec"]["containers"][0]["restartPolicy"] = json!("Never");
+        pod["spec"]["containers"][0]["restartPolicyRules"] = json!([rule]);
+        let mut node = running(pod, vec![Behaviour::exit(1, code), Behaviour::default()]);
+        node.run_for(A_WHILE);
+        assert_eq!((node.start_times.len(), node.phase().is_terminal()), (starts, starts == 1));
+    }
+}
+
+/// The node ends a pod, whose container leaves with 0, and boots. The API has heard of that, or nothing.
+fn ended_by(event: PodEvent, policy: &str, is_heard: bool) -> Node {
+    let mut node = running(pod(&[], &["c"], policy), Vec::new());
+    let before = Arc::clone(&node.pod);
+    node.feed(event);
+    node.run_for(A_WHILE);
+    if !is_heard {
+        node.pod = before;
+        node.statuses.clear();
+    }
+    node.reboot();
+    node.run_for(A_WHILE);
+    node
+}
+
+#[test]
+fn work_that_a_shutdown_cuts_short_runs_again_or_fails_as_disrupted() {
+    for is_heard in [true, false] {
+        let shutdown = PodEvent::NodeStopping { limit: A_WHILE };
+        let node = ended_by(shutdown.clone(), "OnFailure", is_heard);
+        assert!(node.is_running("c") && node.remarks().is_empty());
+        let node = ended_by(shutdown, "Never", is_heard);
+        assert_eq!((node.phase(), node.start_times.len()), (Phase::Failed, 1));
+        assert_eq!(node.remarks(), [DISRUPTED]);
+    }
+}
+
+#[test]
+fn evicted_pod_fails_and_is_disrupted_unless_it_broke_its_own_limit() {
+    let evicted = |message: &str, is_heard| {
+        let verdict = Refusal { reason: "Evicted".to_owned(), message: message.to_owned() };
+        let node = ended_by(PodEvent::Evicted(verdict), "Never", is_heard);
+        assert_eq!(node.phase(), Phase::Failed);
+        node.remarks()
+    };
+    assert_eq!(evicted("The node was low on resource: inodes.", true), [DISRUPTED]);
+    for is_heard in [true, false] {
+        assert!(evicted("Container c exceeded its limit", is_heard).is_empty());
+    }
+}

@@ -1,0 +1,22 @@
+//! What is measured, as data: metrics in the text of Prometheus, and spans.
+//!
+//! There is no registry and no thread. What the kernel or the store knows anyway is read when somebody asks, and written into a [`Page`];
+//! what is gone by then is noted in a [`Histogram`] or in [`Series`], by whoever sees it happen. Time is handed in.
+//!
+//! Invariant: nothing here grows without end, whatever the labels are.
+//!
+//! Deliberately elsewhere: who may ask (`podium_api`), and sending anything (`podium_exporter`).
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
+pub mod containers;
+mod histogram;
+pub mod machine;
+mod page;
+pub mod process;
+mod series;
+pub mod spans;
+
+pub use histogram::Histogram;
+pub use page::{CONTENT_TYPE, Labels, Page};
+pub use series::{OTHER, Series};

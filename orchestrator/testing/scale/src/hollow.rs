@@ -1,0 +1,282 @@
+//! One hollow node: its Node object, and what it answers to pods that are bound to it.
+//!
+//! It writes what the shipped agent writes at the least: one status for a pod that runs, read, joined and written as
+//! `node::sinks` does, and the removal of a pod that is to end. An agent that has images to fetch and containers to start
+//! writes more statuses, and events.
+
+use std::net::Ipv4Addr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_api::Pipeline;
+use podium_api::client::{Client as Api, Refusal};
+use podium_bootstrap::Fingerprint;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, Propagation, Step};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use crate::client::Client;
+
+/// Pods that a node takes: the shipped agent's number.
+pub const PODS_MAX: usize = 110;
+
+/// How often a status is joined anew after somebody else has changed the pod meanwhile; as the node does.
+const ATTEMPTS: usize = 5;
+/// Pods' addresses are in 10.128.0.0/9.
+const ADDRESSES: u32 = 0x0a80_0000;
+const ADDRESS_BITS: u32 = 0x007f_ffff;
+const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
+
+/// The name of the node with this number.
+#[must_use]
+pub fn name(index: usize) -> String {
+    format!("node-{index:05}")
+}
+
+/// The address of the node with this number: one of the loopback's, from which it connects.
+#[must_use]
+pub fn address(index: usize) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + index as u32)
+}
+
+/// What the node with this number and this identity key says of itself when it is enrolled.
+#[must_use]
+pub fn register(index: usize, key: &[u8]) -> Vec<Step> {
+    let (name, node, address) = (name(index), node(index), address(index));
+    let addresses =
+        json!([{"type": "InternalIP", "address": address}, {"type": "Hostname", "address": name}]);
+    let mut status = node["status"].clone();
+    status["addresses"] = addresses.clone();
+    // As random as a key of WireGuard is.
+    let tunnel = json!({"publicKey": STANDARD.encode(Fingerprint::of(key).0), "endpoint": format!("{address}:51820")});
+    let slot = json!({"version": "0.1.0", "digest": format!("sha256:{DIGEST}"), "blessed": true});
+    let machine = json!({"addresses": addresses, "voter": false, "os": {"running": slot}});
+    let patches = [
+        (resources::NODES, None, json!({"metadata": node["metadata"]})),
+        (resources::NODES, Some("status"), json!({"status": status})),
+        (resources::MACHINES, None, json!({"spec": tunnel})),
+        (resources::MACHINES, Some("status"), json!({"status": machine})),
+    ];
+    let step = |(resource, subresource, patch)| Step::Patch {
+        key: ObjectKey::new(resource, "", name.clone()),
+        subresource,
+        patch,
+    };
+    patches.map(step).into()
+}
+
+/// What a node says that is Ready and has room for no pod.
+#[must_use]
+pub fn register_without_room(name: &str) -> Vec<Step> {
+    let room = json!({"cpu": "0", "memory": "0", "pods": "0"});
+    let conditions = node(0)["status"]["conditions"].take();
+    let patch =
+        json!({"status": {"capacity": room, "allocatable": room, "conditions": conditions}});
+    let key = ObjectKey::new(resources::NODES, "", name);
+    vec![Step::Patch { key, subresource: Some("status"), patch }]
+}
+
+/// The Node object of the node with this number: room for all the pods that it takes, and nothing to complain of.
+#[must_use]
+pub fn node(index: usize) -> Value {
+    let name = name(index);
+    let room = json!({
+        "cpu": "32", "memory": "64Gi", "ephemeral-storage": "100Gi", "pods": PODS_MAX.to_string(),
+    });
+    let condition = |(kind, status): (&str, &str)| {
+        json!({
+            "type": kind, "status": status, "reason": "KubeletReady", "message": "the node runs pods",
+            "lastHeartbeatTime": "2026-01-01T00:00:00Z", "lastTransitionTime": "2026-01-01T00:00:00Z",
+        })
+    };
+    let conditions = [
+        ("MemoryPressure", "False"),
+        ("DiskPressure", "False"),
+        ("PIDPressure", "False"),
+        ("Ready", "True"),
+    ];
+    json!({
+        "apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": name, "labels": {
+            "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64",
+        }},
+        "spec": {"providerID": format!("podium://{name}")},
+        "status": {
+            "addresses": [{"type": "Hostname", "address": name}],
+            "capacity": room, "allocatable": room, "conditions": conditions.map(condition),
+        },
+    })
+}
+
+/// How far a pod has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    /// It is on no node.
+    Created,
+    /// It is on a node that has not said yet that it runs.
+    Bound,
+    /// It runs.
+    Running,
+    /// It is on a node and has to end.
+    Ending,
+}
+
+/// What a node looks at in a pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pod {
+    /// Which of those that ever had its name.
+    pub uid: String,
+    /// The node that it is on; empty for none.
+    pub node: String,
+    /// How far it has come.
+    pub stage: Stage,
+}
+
+/// Where that stands. Thousands of pods are read several times each, and most of a pod is passed over.
+#[derive(Deserialize)]
+struct Fields {
+    metadata: Metadata,
+    #[serde(default)]
+    spec: Spec,
+    #[serde(default)]
+    status: Status,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Metadata {
+    uid: String,
+    deletion_timestamp: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec {
+    #[serde(default)]
+    node_name: String,
+}
+
+#[derive(Default, Deserialize)]
+struct Status {
+    #[serde(default)]
+    phase: String,
+}
+
+impl Pod {
+    /// Reads a pod as it is stored; `None` if that is none.
+    #[must_use]
+    pub fn read(stored: &[u8]) -> Option<Self> {
+        let Fields { metadata, spec, status } = serde_json::from_slice(stored).ok()?;
+        let stage = match (spec.node_name.as_str(), status.phase.as_str()) {
+            ("", _) => Stage::Created,
+            _ if metadata.deletion_timestamp.is_some() => Stage::Ending,
+            (_, "Running") => Stage::Running,
+            _ => Stage::Bound,
+        };
+        Some(Self { uid: metadata.uid, node: spec.node_name, stage })
+    }
+
+    /// Does what its node has to do: says that it runs, or removes it. A pod that is gone meanwhile needs nothing.
+    ///
+    /// # Errors
+    /// The API's refusal.
+    pub async fn sync(&self, key: &ObjectKey, pipeline: &Pipeline) -> Result<(), Refusal> {
+        let api = Client::node(pipeline, &self.node);
+        self.sync_by(key, &api, &api.now().time()).await
+    }
+
+    /// The same by any way to the API, at this time.
+    ///
+    /// # Errors
+    /// The API's refusal.
+    pub async fn sync_by(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), Refusal> {
+        let synced = match self.stage {
+            Stage::Created | Stage::Running => Ok(()),
+            Stage::Bound => self.start(key, api, now).await,
+            Stage::Ending => self.end(key, api).await,
+        };
+        synced.or_else(|refusal| if refusal.is("NotFound") { Ok(()) } else { Err(refusal) })
+    }
+
+    async fn start(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), Refusal> {
+        let mut attempt = 1;
+        loop {
+            let Some(mut object) = api.get(key).await? else { return Ok(()) };
+            object["status"] = self.running(&object, now);
+            let step = Step::Update { key: key.clone(), subresource: Some("status"), object };
+            match api.call(step).await {
+                Err(refusal) if refusal.is("Conflict") && attempt < ATTEMPTS => attempt += 1,
+                written => return written.map(drop),
+            }
+        }
+    }
+
+    async fn end(&self, key: &ObjectKey, api: &dyn Api) -> Result<(), Refusal> {
+        let step = Step::Delete {
+            key: key.clone(),
+            uid: self.uid.clone(),
+            grace_seconds: Some(0),
+            propagation: Propagation::Background,
+        };
+        api.call(step).await.map(drop)
+    }
+
+    /// The status of this pod with all its containers running and ready.
+    fn running(&self, object: &Value, now: &str) -> Value {
+        let conditions = [
+            "PodReadyToStartContainers",
+            "Initialized",
+            "Ready",
+            "ContainersReady",
+            "PodScheduled",
+        ];
+        let conditions = conditions.map(|kind| {
+            json!({"type": kind, "status": "True", "lastProbeTime": null, "lastTransitionTime": now})
+        });
+        let container = |spec: &Value| {
+            json!({
+                "name": spec["name"], "image": spec["image"], "imageID": format!("sha256:{DIGEST}"),
+                "containerID": format!("podium://{DIGEST}"), "ready": true, "started": true,
+                "restartCount": 0, "state": {"running": {"startedAt": now}}, "lastState": {},
+            })
+        };
+        let containers = object["spec"]["containers"].as_array().into_iter().flatten();
+        let address = self.address();
+        json!({
+            "phase": "Running", "qosClass": object["status"]["qosClass"], "startTime": now,
+            "hostIP": "192.0.2.7", "hostIPs": [{"ip": "192.0.2.7"}],
+            "podIP": address, "podIPs": [{"ip": address}],
+            "conditions": conditions, "containerStatuses": containers.map(container).collect::<Value>(),
+        })
+    }
+
+    /// Some address, most likely no other pod's. Nobody sends anything there.
+    fn address(&self) -> Ipv4Addr {
+        let digits = self.uid.get(..8).unwrap_or_default();
+        let random = u32::from_str_radix(digits, 16).unwrap_or_default();
+        Ipv4Addr::from_bits(ADDRESSES | (random & ADDRESS_BITS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_comes_from_created_to_ending() {
+        let read = |pod: Value| Pod::read(pod.to_string().as_bytes()).map(|pod| pod.stage);
+        let metadata = json!({"uid": "u", "name": "web"});
+        let on_node = json!({"nodeName": "n1", "containers": []});
+        assert_eq!(read(json!({"metadata": metadata, "spec": {}})), Some(Stage::Created));
+        assert_eq!(read(json!({"metadata": metadata, "spec": on_node})), Some(Stage::Bound));
+        let running = json!({"phase": "Running"});
+        let pod = json!({"metadata": metadata, "spec": on_node, "status": running});
+        assert_eq!(read(pod), Some(Stage::Running));
+        let metadata = json!({"uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let pod = json!({"metadata": metadata, "spec": on_node, "status": running});
+        assert_eq!(read(pod), Some(Stage::Ending));
+        assert_eq!(read(json!("10.96.0.1")), None);
+    }
+}

@@ -1,0 +1,93 @@
+//! What leading needs of a machine: its clock, whom it hears, and somebody to tell how it goes.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, pending};
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
+use podium_controllers::driver::{Backlog, Driver, Input};
+use podium_controllers::health::{Beat, Health, Timings};
+use podium_leader::Surroundings;
+use podium_types::{Now, ObjectKey};
+use serde::{Deserialize, Serialize};
+
+/// A machine that may lead.
+pub struct Leader {
+    name: String,
+    timings: Timings,
+    beats: Box<dyn Fn() -> BoxStream<'static, Beat> + Send + Sync>,
+    state: Mutex<Leadership>,
+}
+
+/// How it goes.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Leadership {
+    /// It leads, and its controllers have nothing to do.
+    pub is_at_rest: bool,
+    /// How often they have begun: by an election, or because they fell behind the store's history.
+    pub beginnings: usize,
+    /// For how long the oldest work has waited, as users are told.
+    pub behind: Duration,
+}
+
+impl Leader {
+    /// The machine of the Node of this name. `beats` gives those that come from then on.
+    pub fn new(
+        name: &str,
+        timings: Timings,
+        beats: impl Fn() -> BoxStream<'static, Beat> + Send + Sync + 'static,
+    ) -> Self {
+        Self { name: name.to_owned(), timings, beats: Box::new(beats), state: Mutex::default() }
+    }
+
+    /// Of its Node.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// How it goes now.
+    pub fn leadership(&self) -> Leadership {
+        *self.state()
+    }
+
+    fn state(&self) -> MutexGuard<'_, Leadership> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Surroundings for Leader {
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        tokio::time::sleep(span).boxed()
+    }
+
+    fn servers(&self) -> Vec<IpAddr> {
+        vec![IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))]
+    }
+
+    fn servers_other_than(&self, _: Vec<IpAddr>) -> BoxFuture<'static, ()> {
+        pending().boxed()
+    }
+
+    fn prepare(&self, driver: Driver, now: Now) -> Driver {
+        self.state().beginnings += 1;
+        driver.judging(Health::new(self.timings, &self.name, now.monotonic), now)
+    }
+
+    fn told(&self) -> BoxStream<'static, Input> {
+        (self.beats)().map(Input::Heard).boxed()
+    }
+
+    fn backlog(&self, backlog: Backlog) {
+        self.state().behind = backlog.behind;
+    }
+
+    fn unreadable(&self, key: &ObjectKey, reason: &str) {
+        tracing::error!(%key, reason, "an object does not fit its kind");
+    }
+
+    fn at_rest(&self, at_rest: bool) {
+        self.state().is_at_rest = at_rest;
+    }
+}

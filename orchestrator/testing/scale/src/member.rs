@@ -1,0 +1,263 @@
+//! A process that is a voter: the shipped store, API, controllers, feeds and heartbeats, behind the shipped listener.
+//!
+//! It has no agent, and nothing of the data path. Users call its pipeline without a connection.
+
+mod latency;
+mod ports;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Context as _, anyhow};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use podium_api::client::{Enrolment, EnrolmentError, SharedClient, Voter};
+use podium_controllers::health::Timings;
+use podium_controllers::node_lifecycle::condition;
+use podium_controllers::withdrawal::is_dead;
+use podium_scale::client::Client;
+use podium_scale::control_plane::{ControlPlane, STORE_THREADS};
+use podium_scale::hollow::{self, Pod, Stage};
+use podium_scale::leader::{Leader, Leadership};
+use podium_scale::usage;
+use podium_store::{MemberId, StoreHandle};
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, Step};
+use podium_uplink::follow::{Follower, objects};
+use podium_uplink::worker::wire::Ask;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+pub(crate) use latency::Latency;
+use latency::Probe;
+use ports::Ports;
+
+/// The argument that makes the program one.
+pub(crate) const ROLE: &str = "member";
+/// Machines that enrol at the same time.
+const ENROLLING: usize = 64;
+
+/// Its first order; the answer is its [`Whereabouts`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Begin {
+    pub(crate) index: usize,
+    pub(crate) factor: u32,
+    pub(crate) folder: PathBuf,
+}
+
+/// How a member is reached.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Whereabouts {
+    pub(crate) key: Vec<u8>,
+    /// By the other members' stores.
+    pub(crate) store: SocketAddr,
+    /// By nodes.
+    pub(crate) nodes: SocketAddr,
+}
+
+/// What it is told to do.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Order {
+    /// These are all members, in the order of their numbers.
+    Meet(Vec<Whereabouts>),
+    /// Make the store of them, and give them their Machines and Nodes.
+    Found(Vec<Whereabouts>),
+    /// Give the hollow nodes of these keys theirs.
+    Enrol(Vec<Vec<u8>>),
+    /// Run the controllers.
+    Lead,
+    /// Make calls as the administrator, so many at once.
+    Call(Vec<Ask>, usize),
+    /// Begin to create ConfigMaps.
+    Probe,
+    /// Create no more; the answer is their [`Latency`].
+    EndProbe,
+    /// The answer is a [`Look`], where so many hollow nodes live.
+    Look(usize),
+    /// How many keys begin so, and the revision of the newest.
+    Keys(String),
+    /// The name and the uid of a pod that runs, and whose key begins so.
+    Pod(String),
+}
+
+/// How a member is.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Look {
+    pub(crate) leadership: Leadership,
+    pub(crate) revision: u64,
+    /// How many machines it knows.
+    pub(crate) machines: usize,
+    /// Living nodes that were ever doubted, or taken for dead.
+    pub(crate) doubted: usize,
+    /// The others that are taken for dead.
+    pub(crate) dead: usize,
+}
+
+/// The nodes that were ever doubted, and whether each is taken for dead now.
+type Suspects = Arc<Mutex<BTreeMap<String, bool>>>;
+
+struct Member {
+    plane: ControlPlane,
+    ports: Ports,
+    leader: Arc<Leader>,
+    suspects: Suspects,
+    probe: Option<Probe>,
+    users: Runtime,
+    store: Runtime,
+    _onlooker: Runtime,
+}
+
+/// The name of the Node of the member with this number. It comes before those of hollow nodes.
+pub(crate) fn name(index: usize) -> String {
+    format!("member-{index}")
+}
+
+fn id(index: usize) -> MemberId {
+    MemberId(index as u64 + 1)
+}
+
+/// Is a member until the input ends.
+pub(crate) fn run() -> anyhow::Result<()> {
+    podium_init::heap::keep_small()?;
+    crate::process::obey(Member::begin, Member::carry_out)
+}
+
+impl Member {
+    fn begin(Begin { index, factor, folder }: Begin) -> anyhow::Result<(Self, Value)> {
+        let store = usage::runtime(usage::STORE, STORE_THREADS)?;
+        let timings = Timings::default().scaled(factor);
+        let mut ports = Ports::open(index, factor, &store)?;
+        let opened = ControlPlane::open(&folder, id(index), factor, ports.transport());
+        let plane = store.block_on(opened)?;
+        let board = ports.serve(&plane, timings);
+        let leader = Arc::new(Leader::new(&name(index), timings, move || board.told()));
+        let (suspects, onlooker) = (Suspects::default(), usage::runtime("onlooker", 1)?);
+        onlooker.spawn(suspect(Arc::clone(&plane.store), Arc::clone(&suspects)));
+        let (whereabouts, users) = (json!(ports.whereabouts()), usage::runtime(usage::USERS, 1)?);
+        let member =
+            Self { plane, ports, leader, suspects, probe: None, users, store, _onlooker: onlooker };
+        Ok((member, whereabouts))
+    }
+
+    fn carry_out(&mut self, order: Order) -> anyhow::Result<Value> {
+        let admin = Client::admin(&self.plane.pipeline);
+        match order {
+            Order::Meet(members) => self.ports.meet(&members),
+            Order::Found(members) => self.found(members)?,
+            Order::Enrol(keys) => self.enrol(keys, false)?,
+            Order::Lead => self.plane.lead(Arc::clone(&self.leader)),
+            Order::Call(calls, at_once) => {
+                let steps: Result<Vec<Step>, String> = calls.into_iter().map(Ask::step).collect();
+                let steps = stream::iter(steps.map_err(|why| anyhow!(why))?).map(Ok);
+                let call = move |step| admin.clone().insist(step);
+                self.as_users(steps.try_for_each_concurrent(at_once, call))??;
+            }
+            Order::Probe => {
+                let _there = self.users.enter();
+                self.probe = Some(Probe::start(&admin));
+            }
+            Order::EndProbe => {
+                let probe = self.probe.take().context("no probe runs")?;
+                return Ok(json!(self.as_users(probe.stop())??));
+            }
+            Order::Look(living) => return Ok(json!(self.look(living))),
+            Order::Keys(prefix) => {
+                let view = self.plane.store.local();
+                let newest = view.range(&prefix).map(|record| record.mod_revision.0).max();
+                return Ok(json!((view.range(&prefix).count(), newest.unwrap_or_default())));
+            }
+            Order::Pod(prefix) => {
+                let view = self.plane.store.local();
+                let running = view.range(&prefix).find_map(|record| {
+                    let pod = Pod::read(&record.value).filter(|pod| pod.stage == Stage::Running)?;
+                    Some((ObjectKey::parse(&record.key)?.name, pod.uid))
+                });
+                return Ok(json!(running.with_context(|| format!("no pod {prefix}… runs"))?));
+            }
+        }
+        Ok(Value::Null)
+    }
+
+    /// On the threads that count for users.
+    fn as_users<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        Ok(self.users.block_on(self.users.spawn(work))?)
+    }
+
+    fn found(&self, members: Vec<Whereabouts>) -> anyhow::Result<()> {
+        let keys: Vec<Vec<u8>> = members.into_iter().map(|member| member.key).collect();
+        let member = |(index, public_key)| podium_store::Member { id: id(index), public_key };
+        let members = keys.iter().cloned().enumerate().map(member).collect();
+        self.store.block_on(self.plane.member.initialise(members))?;
+        self.enrol(keys, true)
+    }
+
+    fn enrol(&self, keys: Vec<Vec<u8>>, are_members: bool) -> anyhow::Result<()> {
+        let pipeline = self.plane.pipeline.clone();
+        let machines = stream::iter(keys.into_iter().enumerate()).map(Ok);
+        let enrol = move |(index, key)| enrol(pipeline.clone(), index, key, are_members);
+        self.as_users(machines.try_for_each_concurrent(ENROLLING, enrol))?
+    }
+
+    fn look(&self, living: usize) -> Look {
+        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let first_dead = hollow::name(living);
+        Look {
+            leadership: self.leader.leadership(),
+            revision: self.plane.store.local().revision().0,
+            machines: self.ports.machines(),
+            doubted: suspects.range(..first_dead.clone()).count(),
+            dead: suspects.range(first_dead..).filter(|(_, is_dead)| **is_dead).count(),
+        }
+    }
+}
+
+/// What a voter does for a machine that joins, and what the machine then says of itself. A member says nothing, so it gets no pods.
+async fn enrol(
+    pipeline: podium_api::Pipeline,
+    index: usize,
+    key: Vec<u8>,
+    voter: bool,
+) -> anyhow::Result<()> {
+    let name = if voter { name(index) } else { hollow::name(index) };
+    let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), &name));
+    let enrolment = Enrolment { name, key, voter, may_vote: voter, in_cloud: false };
+    loop {
+        match enrolment.attempt(&client).await {
+            Err(EnrolmentError::Refused(refusal))
+                if refusal.may_pass() || refusal.is("Conflict") =>
+            {
+                tokio::time::sleep(podium_api::share::RETRY).await;
+            }
+            Err(error) => return Err(error).context(format!("enrol {}", enrolment.name)),
+            Ok(_) => break,
+        }
+    }
+    let steps = match voter {
+        true => hollow::register_without_room(&enrolment.name),
+        false => hollow::register(index, &enrolment.key),
+    };
+    for step in steps {
+        Client::admin(&pipeline).insist(step).await.context("register a node")?;
+    }
+    Ok(())
+}
+
+async fn suspect(store: Arc<dyn StoreHandle>, suspects: Suspects) {
+    let mut nodes = Follower::new(store, ObjectKey::prefix(&resources::NODES, None));
+    loop {
+        for ((_, name), node) in objects::<Node>(&nodes.next().await) {
+            if let Some(node) = node.filter(|node| condition::is(node, "Ready", "Unknown")) {
+                suspects
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(name, is_dead(&node));
+            }
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! How a member is spoken to: by the shipped peers, and behind them the shipped sessions of nodes.
+//!
+//! A machine has one port for all. A member has one for the store and one for nodes, so that each has threads of its own to be counted by.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use futures::future::{BoxFuture, ready};
+use podium_api::seams::SystemClock;
+use podium_bootstrap::{
+    ClusterId, Fingerprint, Hello, Joined, MachineIdentity, MemberList, MemberSet, Standing,
+};
+use podium_controllers::health::Timings;
+use podium_peer::{Applicant, Config, NodeKey, Pace, Peers, Pinned, Protocol, Services, Session};
+use podium_scale::control_plane::ControlPlane;
+use podium_scale::usage;
+use podium_store::{MemberId, Message, Store, StoreHandle as _, TokioRuntime, Transport};
+use podium_uplink::directory::{self, Directory};
+use podium_uplink::heartbeat::{self, Board, Heart, KnownVoters};
+use podium_uplink::names::Names;
+use podium_uplink::voters::Voters;
+use podium_uplink::way::Direct;
+use podium_uplink::withdrawal::Progress;
+use podium_uplink::worker::{NodeCertifier, NodeService, Visitor};
+use podium_uplink::{crowd, trunk};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use super::{Whereabouts, id, name};
+
+const CLUSTER: ClusterId = ClusterId(1);
+const FORMED: &str = "this cluster is formed, and its machines are enrolled, by who measures it";
+
+/// See the module.
+pub(super) struct Ports {
+    name: String,
+    key: NodeKey,
+    for_store: Peers,
+    for_nodes: Arc<Peers>,
+    desk: Arc<Desk>,
+    /// The names of the members.
+    members: watch::Sender<BTreeSet<String>>,
+    directory: watch::Receiver<Directory>,
+    nodes: Runtime,
+    feeds: Runtime,
+}
+
+/// Answers at both.
+struct Desk {
+    voters: Voters,
+    served: OnceLock<Served>,
+}
+
+struct Served {
+    store: Store<TokioRuntime>,
+    names: Names,
+    service: NodeService,
+    board: Arc<Board>,
+}
+
+impl Ports {
+    /// Listens, on the loopback.
+    pub(super) fn open(index: usize, factor: u32, store: &Runtime) -> anyhow::Result<Self> {
+        let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
+        let desk = Arc::new(Desk { voters: Voters::new([]), served: OnceLock::new() });
+        let (nodes, feeds) = (usage::runtime(usage::NODES, 1)?, usage::runtime(usage::FEEDS, 1)?);
+        let start = || Peers::start(config(index, &key, factor), desk.clone());
+        let (for_store, for_nodes) = (store.block_on(start())?, Arc::new(nodes.block_on(start())?));
+        let (members, directory) = (watch::Sender::default(), watch::Sender::default().subscribe());
+        let name = name(index);
+        Ok(Self { name, key, for_store, for_nodes, desk, members, directory, nodes, feeds })
+    }
+
+    pub(super) fn transport(&self) -> Arc<dyn Transport> {
+        self.for_store.transport()
+    }
+
+    pub(super) fn whereabouts(&self) -> Whereabouts {
+        let (store, nodes) = (self.for_store.local_address(), self.for_nodes.local_address());
+        Whereabouts { key: self.key.public().to_vec(), store, nodes }
+    }
+
+    pub(super) fn machines(&self) -> usize {
+        self.directory.borrow().len()
+    }
+
+    /// Starts what a voter runs for its nodes, as the node program does; gives who hears them.
+    pub(super) fn serve(&mut self, plane: &ControlPlane, timings: Timings) -> Arc<Board> {
+        let _there = self.feeds.enter();
+        let directory = directory::follow(Arc::clone(&plane.store), &self.desk.voters);
+        let progress = Progress::new(&self.name, directory.clone());
+        tokio::spawn(Arc::clone(&progress).follow(Arc::clone(&plane.store)));
+        tokio::spawn(crowd::follow(Arc::downgrade(&self.for_nodes), directory.clone()));
+        let board = Board::new(&self.name, timings, Arc::new(SystemClock::default()), progress);
+        let members = watch::Sender::new(MemberList::default()).subscribe();
+        let served = Served {
+            store: plane.member.clone(),
+            names: Names::follow(directory.clone()),
+            service: NodeService::start(plane.pipeline.clone(), members, self.desk.clone()),
+            board: Arc::clone(&board),
+        };
+        // Nobody else sets it.
+        let _ = self.desk.served.set(served);
+        let way = Arc::new(Direct(self.for_nodes.clone()));
+        let heart = Heart {
+            board: Arc::clone(&board),
+            voters: self.members.subscribe(),
+            reach: Arc::new(KnownVoters { way, directory: directory.clone() }),
+            ready: watch::Sender::new(true).subscribe(),
+            cut_off: watch::Sender::default(),
+        };
+        self.nodes.spawn(heart.run());
+        self.directory = directory;
+        board
+    }
+
+    pub(super) fn meet(&self, members: &[Whereabouts]) {
+        let keys = members.iter().enumerate().map(|(index, it)| (id(index), it.key.clone()));
+        let pinned = Pinned { cluster: Some(CLUSTER), keys: keys.collect() };
+        self.desk.voters.are(pinned.keys.values().cloned());
+        self.for_store.pin(pinned.clone());
+        self.for_nodes.pin(pinned);
+        for other in members.iter().filter(|member| member.key != self.key.public()) {
+            self.for_store.try_address(other.store);
+            self.for_nodes.try_address(other.nodes);
+        }
+        self.members.send_replace((0..members.len()).map(name).collect());
+    }
+}
+
+fn config(index: usize, key: &NodeKey, factor: u32) -> Config {
+    let (here, begun) = (IpAddr::from(Ipv4Addr::LOCALHOST), Instant::now());
+    let public_key = key.public().to_vec();
+    Config {
+        key: key.clone(),
+        token: b"members that are measured".to_vec(),
+        voter_token: None,
+        join_token: None,
+        listen: SocketAddr::new(here, 0),
+        addresses: vec![here],
+        listed: Vec::new(),
+        hints: Vec::new(),
+        multicast: false,
+        pace: Pace::default().slower(factor),
+        clock: Arc::new(move || begun.elapsed()),
+        hello: Hello {
+            machine: MachineIdentity { member: id(index).0, name: name(index), public_key },
+            expect: 0,
+            standing: Standing::Member(CLUSTER),
+            sees: Default::default(),
+            choice: None,
+        },
+    }
+}
+
+impl Services for Desk {
+    fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(ready(Err(FORMED.to_owned())))
+    }
+
+    fn narrow(&self, _: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(ready(Err(FORMED.to_owned())))
+    }
+
+    fn join(&self, _: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+        Box::pin(ready(Err(FORMED.to_owned())))
+    }
+
+    fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {
+        Box::pin(async move { Some(self.served.get()?.store.serve(from, message).await) })
+    }
+
+    fn turn_away(&self, message: Message) -> Message {
+        message.turn_away(self.served.get().map_or(0, |served| served.store.standing().term))
+    }
+
+    fn knows(&self, key: &[u8]) -> bool {
+        self.served.get().is_some_and(|served| served.names.of(key).is_some())
+    }
+
+    fn votes(&self, key: Fingerprint) -> bool {
+        self.voters.keys().iter().any(|voter| Fingerprint::of(voter) == key)
+    }
+
+    fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {
+        let Some((served, node)) =
+            self.served.get().and_then(|served| Some((served, served.names.of(&session.key)?)))
+        else {
+            return Box::pin(ready(()));
+        };
+        let Session { stream, key, remote, .. } = session;
+        // Why a session has ended, its node tells.
+        if protocol == Protocol::Beat {
+            let votes = self.voters.has(&key);
+            return Box::pin(async move {
+                drop(heartbeat::serve(stream, &node, votes, &served.board).await);
+            });
+        }
+        let visitor = Visitor { node, key, address: Some(remote.ip()) };
+        Box::pin(async move {
+            drop(trunk::serve(stream, &visitor, Some(&served.service), &served.board).await);
+        })
+    }
+}
+
+impl NodeCertifier for Desk {
+    fn certify_node(&self, _: &str, _: &[u8], _: &[u8]) -> Result<String, String> {
+        Err("hollow nodes have no certificates".to_owned())
+    }
+}

@@ -1,0 +1,180 @@
+//! A node's agent with a runtime of cardboard: the shipped [`NodePods`] decides, nothing really runs.
+//!
+//! Job: tell it of the pods that are bound to this node, and carry out its commands on [`host::Host`], which stands for shims,
+//! containers, network and images. The host belongs to the machine, not to the node program: it survives when only the
+//! program is killed, and loses its sandboxes when power is lost.
+
+pub(crate) mod disks;
+mod effect;
+pub(crate) mod host;
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::channel::mpsc;
+use futures::future::{Either, select};
+use podium_pod_lifecycle::resources::Resources;
+use podium_pod_lifecycle::{Answer, Dispatch, NodeCommand, NodePods, PodCommand, Settings};
+use podium_store::{Record, StoreHandle, Watch, WatchError, WatchEvent};
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kind::resources;
+use podium_types::{Now, ObjectKey};
+
+use crate::access::Access;
+use crate::cluster::SimStore;
+use crate::executor;
+use crate::runtime::Sleep;
+use host::Host;
+
+/// How long the agent sleeps when no pod asks to be woken.
+const IDLE: Duration = Duration::from_secs(3_600);
+
+/// What one node's agent knows.
+pub(crate) struct Agent {
+    name: String,
+    host: Host,
+    access: Access,
+    node: NodePods,
+    answers: mpsc::UnboundedSender<(String, Answer)>,
+    reports: report::Reports,
+    /// The pods for which a serial command is under way.
+    building: BTreeSet<String>,
+}
+
+enum Happening {
+    Watched(Result<Arc<WatchEvent>, WatchError>),
+    Answered(String, Answer),
+    Woken,
+}
+
+/// Runs the agent of the node `name` for as long as its life lasts.
+pub(crate) async fn run(name: String, host: Host, store: SimStore, access: Access) {
+    let settings = Settings::shipped(host.addresses());
+    let node = NodePods::new(settings, Resources::from(&host.allocatable()));
+    let (answers, mut receiver) = mpsc::unbounded();
+    let reports = report::Reports::new(access.clone());
+    let mut agent = Agent { name, host, access, node, answers, reports, building: BTreeSet::new() };
+    agent.register().await;
+    loop {
+        let Ok(mut watch) = agent.list(&store).await else { return };
+        loop {
+            match agent.next(&mut watch, &mut receiver).await {
+                Happening::Watched(Ok(event)) => agent.watched(&event),
+                Happening::Watched(Err(WatchError::TooOld)) => break,
+                Happening::Watched(Err(WatchError::Closed)) => return,
+                Happening::Answered(uid, answer) => {
+                    if matches!(answer, Answer::Done(Dispatch::Serial)) {
+                        agent.building.remove(&uid);
+                    }
+
+                    agent.decide(|node, now, out| node.hear(now, &uid, answer, out));
+                }
+                Happening::Woken => agent.decide(NodePods::tick),
+            }
+        }
+    }
+}
+
+impl Agent {
+    async fn register(&self) {
+        let node = self.host.node_object(&self.name);
+        self.access.ensure_node(&self.name, node).await;
+    }
+
+    async fn next(
+        &self,
+        watch: &mut Watch,
+        answers: &mut mpsc::UnboundedReceiver<(String, Answer)>,
+    ) -> Happening {
+        let wake = self.node.next_wake();
+        let wait = wake.map_or(IDLE, |at| at.saturating_sub(self.access.now().monotonic));
+        let watched = std::pin::pin!(watch.next());
+        let timed = std::pin::pin!(Sleep::after(wait));
+        match select(watched, select(answers.next(), timed)).await {
+            Either::Left((event, _)) => Happening::Watched(event),
+            Either::Right((Either::Left((Some((uid, answer)), _)), _)) => {
+                Happening::Answered(uid, answer)
+            }
+            Either::Right((Either::Left((None, _)) | Either::Right(_), _)) => Happening::Woken,
+        }
+    }
+
+    /// Takes the pods as they are now, and a watch of what follows.
+    async fn list(&mut self, store: &SimStore) -> Result<Watch, ()> {
+        let prefix = ObjectKey::prefix(&resources::PODS, None);
+        loop {
+            let Ok(view) = store.read().await else {
+                Sleep::after(Duration::from_millis(500)).await;
+                continue;
+            };
+            let pods = view.range(&prefix).filter_map(|record| self.bound(record)).collect();
+            let left = if self.node.is_complete() { BTreeMap::new() } else { self.host.remains() };
+            self.decide(|node, now, out| node.list(now, pods, left, out));
+            if let Ok(watch) = store.watch(&prefix, view.revision()) {
+                return Ok(watch);
+            }
+        }
+    }
+
+    fn watched(&mut self, event: &WatchEvent) {
+        let Some(key) = ObjectKey::parse(&event.key) else { return };
+        let pod = event.record.as_ref().and_then(|record| self.bound(record));
+        self.decide(|node, now, out| match pod {
+            Some(pod) => node.desire(now, pod, out),
+            None => node.remove(now, &key.namespace, &key.name, out),
+        });
+    }
+
+    /// The pod, if it is bound to this node.
+    fn bound(&self, record: &Record) -> Option<Arc<Pod>> {
+        // Objects at rest are canonical: what does not say this is not this node's, and need not be decoded.
+        let bound = format!("\"nodeName\":\"{}\"", self.name);
+        if !std::str::from_utf8(&record.value).ok()?.contains(&bound) {
+            return None;
+        }
+        let mut pod: Pod = serde_json::from_slice(&record.value).ok()?;
+        pod.metadata.resource_version = Some(record.mod_revision.to_string());
+        (pod.spec.as_ref()?.node_name.as_deref() == Some(&self.name)).then(|| Arc::new(pod))
+    }
+
+    /// Lets the node decide, and begins what it says.
+    fn decide(&mut self, decide: impl FnOnce(&mut NodePods, Now, &mut Vec<NodeCommand>)) {
+        let mut commands = Vec::new();
+        let now = self.access.now();
+        decide(&mut self.node, now, &mut commands);
+        for pod in self.node.returned() {
+            self.node.desire(now, pod, &mut commands);
+        }
+        for NodeCommand { uid, command } in commands {
+            self.begin(&uid, command);
+        }
+    }
+
+    fn begin(&mut self, uid: &str, command: PodCommand) {
+        let Some(pod) = self.node.get(uid).map(|lifecycle| lifecycle.pod().clone()) else { return };
+        let name = |name: &Option<String>| name.clone().unwrap_or_default();
+        let (namespace, name) = (name(&pod.metadata.namespace), name(&pod.metadata.name));
+        let key = ObjectKey::new(resources::PODS, namespace, name);
+        match command {
+            PodCommand::ReportStatus(status) => self.reports.status(&key, uid, *status),
+            PodCommand::Record(occurrence) => self.reports.occurrence(&key, uid, occurrence),
+            PodCommand::DeleteObject => self.reports.delete(&key, uid),
+            effect => {
+                if effect.dispatch() == Dispatch::Serial && !self.building.insert(uid.to_owned()) {
+                    self.host.accuse(format!("{effect:?} overtakes what is done for pod {uid}"));
+                }
+                effect::start(&self.host, &self.answers, pod, effect);
+            }
+        }
+    }
+}
+
+/// A duration between two bounds, drawn from the seed.
+pub(crate) fn drawn(low_ms: u64, high_ms: u64) -> Duration {
+    executor::with(|core| {
+        core.between(Duration::from_millis(low_ms), Duration::from_millis(high_ms))
+    })
+}

@@ -1,0 +1,221 @@
+//! A node's part of the built-in class `local`: the shipped [`order`] decides, and a file is a name with a size.
+//!
+//! As on a real node, what is known of the cluster only says where to look, each deed rests on the Allotment as a voter has it, and the
+//! answer may be lost with the network or the power. Files lie on a disk of their own, which is sometimes another after a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_api::User;
+use podium_controllers::disks::order::{self, Task};
+use podium_types::kind::resources::{ALLOTMENTS, MACHINES, PERSISTENT_VOLUMES, STORAGE_CLASSES};
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::object::{list_at, uid};
+use podium_types::{ObjectKey, Quantity, storage};
+use serde_json::{Value, json};
+
+use super::drawn;
+use super::host::Host;
+use crate::access::{Access, Outcome, Request};
+use crate::cluster::Cluster;
+use crate::fault::Fault;
+use crate::pulse::name_of;
+use crate::rules::storage::holder;
+use crate::rules::{Rules, text};
+use crate::runtime::Sleep;
+
+/// The StorageClass, and the VolumeSnapshotClass.
+pub(crate) const LOCAL: &str = "local";
+/// More than users ever ask for: a node refuses by chance only, so that all is granted in the end.
+const DISK_BYTES: u64 = 1 << 40;
+
+/// What a machine's disk for volumes has.
+#[derive(Default)]
+pub(super) struct Files {
+    sizes: BTreeMap<String, u64>,
+    /// Those that were on a disk before this one.
+    vanished: BTreeSet<String>,
+}
+
+/// Carries out the Allotments of a node, and says what room it has, for as long as its life lasts.
+pub(crate) async fn keep(cluster: Cluster, number: u16, host: Host) {
+    if !host.files().sizes.is_empty() && host.fails_one_in(10) {
+        tracing::info!(node = number, "a new disk for volumes");
+        cluster.coverage().count(Fault::ReplacedDisk);
+        let mut files = host.files();
+        let gone = std::mem::take(&mut files.sizes);
+        files.vanished.extend(gone.into_keys());
+    }
+    let (node, access) = (name_of(number), Access::new(cluster.clone(), number, User::admin()));
+    let object =
+        json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": node}});
+    access.insist(Request::Create { resource: MACHINES, object }).await;
+    let keeper = Keeper { cluster, host, access, node };
+    loop {
+        keeper.say_room().await;
+        for key in keeper.unsettled() {
+            keeper.settle(key).await;
+        }
+        Sleep::after(drawn(500, 3_000)).await;
+    }
+}
+
+struct Keeper {
+    cluster: Cluster,
+    host: Host,
+    access: Access,
+    node: String,
+}
+
+impl Keeper {
+    async fn say_room(&self) {
+        let key = ObjectKey::new(MACHINES, "", &self.node);
+        let left = DISK_BYTES.saturating_sub(self.host.files().sizes.values().sum());
+        let is_said = |machine: &Value| machine["status"]["room"][0]["bytes"] == left;
+        let is_news = !self.cluster.rules().objects().get(&key).is_some_and(is_said);
+        if is_news {
+            let patch = json!({"status": {"room": [{"bytes": left}]}});
+            self.access.call(Request::Patch { key, part: Some("status"), patch }).await;
+        }
+    }
+
+    fn unsettled(&self) -> Vec<ObjectKey> {
+        let rules = self.cluster.rules();
+        let wanting = rules.of("allotments").filter(|(key, it)| self.task(&key.name, it).is_some());
+        wanting.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// What an Allotment asks of this node, if anything.
+    fn task(&self, name: &str, object: &Value) -> Option<(Task, Allotment)> {
+        if text(object, "/spec/nodeName") != self.node {
+            return None;
+        }
+        let allotment: Allotment = serde_json::from_value(object.clone()).ok()?;
+        let is_there = self.host.files().sizes.contains_key(name);
+        Some((order::task(&allotment, is_there)?, allotment))
+    }
+
+    async fn settle(&self, key: ObjectKey) {
+        let Outcome::Done { object } = self.access.call(Request::Get { key: key.clone() }).await
+        else {
+            return;
+        };
+        let Some((task, allotment)) = self.task(&key.name, &object) else { return };
+        let done = self.carry_out(task, &key.name, &allotment);
+        let status = order::answer(&allotment.status, task, done);
+        // Time for the power to go between the deed and its word.
+        Sleep::after(drawn(10, 1_000)).await;
+        if status != allotment.status {
+            let patch = json!({"metadata": {"uid": uid(&object)}, "status": status});
+            self.access.call(Request::Patch { key, part: Some("status"), patch }).await;
+        }
+    }
+
+    /// Gives the size afterwards, as `podium_disks` does.
+    fn carry_out(&self, task: Task, name: &str, allotment: &Allotment) -> Result<u64, String> {
+        let spec = &allotment.spec;
+        let size_of = |name: &str| {
+            let size = self.host.files().sizes.get(name).copied();
+            size.ok_or_else(|| format!("there is no file {name}"))
+        };
+        let size = match (task, size_of(name)) {
+            (Task::Miss | Task::Find, _) => return Ok(spec.bytes),
+            (Task::Make, Ok(size)) => return Ok(size),
+            _ if self.host.fails_one_in(6) => return Err("the disk refuses".to_owned()),
+            (Task::Erase, _) => {
+                self.host.files().sizes.remove(name);
+                return Ok(0);
+            }
+            (Task::Grow, size) => size?.max(spec.bytes),
+            (Task::Make, Err(_)) => {
+                let held = holder(self.cluster.rules().objects(), name).cloned();
+                if let Some(holder) = held {
+                    self.host.accuse(format!("the bytes of {holder} are made anew"));
+                }
+                let copied = if spec.source.is_empty() { 0 } else { size_of(&spec.source)? };
+                copied.max(spec.bytes)
+            }
+        };
+        let mut files = self.host.files();
+        files.vanished.remove(name);
+        files.sizes.insert(name.to_owned(), size);
+        Ok(size)
+    }
+}
+
+/// The first thing about the class `local` that has not come to rest.
+pub(crate) fn unrest(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
+    rules.objects().get(&ObjectKey::new(STORAGE_CLASSES, "", LOCAL))?;
+    let mut claims = rules.of("persistentvolumeclaims");
+    claims
+        .find_map(|(key, claim)| Some(format!("{key} {}: {claim}", unserved(claim, hosts)?)))
+        .or_else(|| snapshots(rules, hosts))
+        .or_else(|| unused_allotment(rules))
+        .or_else(|| unused_file(rules, hosts))
+}
+
+/// A claim with a volume has a file of the size that it asks for, or says that this went with its disk.
+fn unserved(claim: &Value, hosts: &BTreeMap<u16, Host>) -> Option<&'static str> {
+    let name = text(claim, "/spec/volumeName");
+    if name.is_empty() || storage::class_of(claim) != LOCAL {
+        return None;
+    }
+    let bytes = |pointer: &str| {
+        let quantity = Quantity::parse(text(claim, pointer)).ok();
+        quantity.and_then(|it| u64::try_from(it.value()).ok()).unwrap_or_default()
+    };
+    let (asked, has) =
+        (bytes("/spec/resources/requests/storage"), bytes("/status/capacity/storage"));
+    let conditions = list_at(claim, &["status", "conditions"]);
+    let says_lost = conditions.iter().any(|it| it["type"] == "VolumeLost");
+    match file_size(hosts, name) {
+        Some(size) if !(asked..=size).contains(&has) => Some("has not the size that it asks for"),
+        Some(_) => says_lost.then_some("has its file and says that it is lost"),
+        None if hosts.values().any(|host| host.files().vanished.contains(name)) => {
+            (!says_lost).then_some("has lost its file and does not say so")
+        }
+        None => Some("has no file, and no disk that had it was replaced"),
+    }
+}
+
+fn file_size(hosts: &BTreeMap<u16, Host>, name: &str) -> Option<u64> {
+    hosts.values().find_map(|host| host.files().sizes.get(name).copied())
+}
+
+/// Each is ready and has its file: those that say why not are deleted by the administrator.
+fn snapshots(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
+    if rules.of("volumesnapshotclasses").next().is_none() {
+        return Some("no VolumeSnapshotClass could be made".to_owned());
+    }
+    let is_ready = |object: &Value| object["status"]["readyToUse"] == true;
+    if let Some((key, snapshot)) = rules.of("volumesnapshots").find(|(_, it)| !is_ready(it)) {
+        return Some(format!("{key} is not ready: {snapshot}"));
+    }
+    let (key, _) = rules.of("volumesnapshotcontents").find(|(_, it)| {
+        is_ready(it) && file_size(hosts, text(it, "/status/snapshotHandle")).is_none()
+    })?;
+    Some(format!("{key} is said to be ready and has no file"))
+}
+
+/// No policy here is `Retain`.
+fn unused_allotment(rules: &Rules) -> Option<String> {
+    let objects = rules.objects();
+    let (key, allotment) = rules.of("allotments").find(|(key, allotment)| {
+        let made_for = text(allotment, "/spec/madeFor");
+        let is_used = objects.contains_key(&ObjectKey::new(PERSISTENT_VOLUMES, "", &key.name))
+            || holder(objects, &key.name).is_some()
+            || objects.values().any(|it| uid(it) == made_for);
+        !is_used
+    })?;
+    Some(format!("{key} is left over: {allotment}"))
+}
+
+fn unused_file(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
+    hosts.iter().find_map(|(number, host)| {
+        let (node, files) = (name_of(*number), host.files());
+        let left = files.sizes.keys().find(|name| {
+            let allotment = rules.objects().get(&ObjectKey::new(ALLOTMENTS, "", name.as_str()));
+            allotment.is_none_or(|it| text(it, "/spec/nodeName") != node)
+        })?;
+        Some(format!("node {number} has the file {left}, which nobody will erase"))
+    })
+}

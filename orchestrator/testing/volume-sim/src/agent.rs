@@ -1,0 +1,84 @@
+//! A node's agent, and the pod that writes and flushes.
+
+use podium_replicated_volumes::Wish;
+
+use crate::array::Task;
+use crate::world::{Node, Time, World};
+
+/// How long the driver lets a call wait.
+const PATIENCE: Time = 20_000;
+
+/// What the agent has on record, and the pod, outlive the program `node`; its call does not.
+#[derive(Default)]
+pub(crate) struct Agent {
+    pub(crate) has_pod: bool,
+    is_staged: bool,
+    /// Its pod was killed, and the volume is to be given back.
+    is_leaving: bool,
+    /// With its deadline.
+    pub(crate) call: Option<(Wish, Time)>,
+}
+
+impl World {
+    pub(crate) fn tick_agent(&mut self, node: Node) {
+        self.tick_pod(node);
+        let (is_placed, knows) = (self.placed == Some(node), self.reaches_store(node));
+        let machine = &mut self.machines[node];
+        let agent = &mut machine.agent;
+        let wish = match agent.call {
+            _ if machine.process.is_none() => return,
+            Some((_, deadline)) if self.now < deadline => return,
+            Some(_) => None,
+            None if agent.is_leaving || (agent.is_staged && knows && !is_placed) => {
+                (agent.has_pod, agent.is_leaving) = (false, true);
+                Some(Wish::Unmount)
+            }
+            None if is_placed && knows && !agent.has_pod => {
+                agent.is_staged = true;
+                Some(Wish::Mount)
+            }
+            None => return,
+        };
+        agent.call = wish.map(|wish| (wish, self.now + PATIENCE));
+        self.trace(node, || format!("wishes {wish:?}"));
+        if let Some(keeper) = self.keeper(node) {
+            keeper.wish(wish);
+        }
+        self.look(node);
+    }
+
+    pub(crate) fn answer_agent(&mut self, node: Node, is_done: bool) {
+        let agent = &mut self.machines[node].agent;
+        match agent.call.take().filter(|_| is_done) {
+            Some((Wish::Mount, _)) => agent.has_pod = true,
+            Some((Wish::Unmount, _)) => (agent.is_staged, agent.is_leaving) = (false, false),
+            None => {}
+        }
+    }
+
+    pub(crate) fn kill_pod(&mut self, node: Node) {
+        let agent = &mut self.machines[node].agent;
+        if std::mem::take(&mut agent.has_pod) {
+            agent.is_leaving = true;
+            self.count("pods killed");
+        }
+    }
+
+    /// A few writes, and mostly a flush, unless much is waiting.
+    fn tick_pod(&mut self, node: Node) {
+        let machine = &self.machines[node];
+        let Some(array) = machine.array.as_ref().filter(|_| machine.agent.has_pod) else { return };
+        if array.is_frozen || array.queue.len() > 4 || self.dice.one_in(4) {
+            return;
+        }
+        let (generation, size) = (array.generation, array.size);
+        for _ in 0..self.dice.within(1..3) {
+            let (block, stamp) =
+                (self.dice.within(0..size), (generation << 32) + 2 * self.number());
+            self.enqueue(node, Task::Write(block as usize, stamp));
+        }
+        if !self.dice.one_in(3) {
+            self.enqueue(node, Task::Flush(self.promises.generation));
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! What `podium_disks::mirror` shows and does, on the model.
+
+use podium_replicated_volumes::bugs::{self, Bug};
+use podium_replicated_volumes::{GateWork, Leg as SeenLeg, LegState, Observed, Open, Work};
+use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOffer};
+
+use crate::array::{Array, Leg, Member, Task};
+use crate::checks::SOURCE;
+use crate::disk::{BLOCKS, File, Request};
+use crate::faults::Flaw;
+use crate::world::{Message, NAMES, Node, World};
+
+/// Why some work has failed.
+type Outcome = Result<(), &'static str>;
+
+impl World {
+    pub(crate) fn observe(&self, node: Node) -> Observed {
+        let machine = &self.machines[node];
+        let is_working = machine.process.as_ref().is_some_and(|it| it.is_working);
+        let leg = |leg: &Leg| SeenLeg {
+            offer: leg.offer.map(|it| it.to_string()),
+            connected: leg.connection.is_some(),
+            state: match leg.member {
+                _ if leg.is_held => LegState::Held,
+                Member::Not if is_working => LegState::Syncing { left_bytes: 0 },
+                Member::Not => LegState::Failed,
+                Member::Seeding(block) => LegState::Seeding { left_bytes: (BLOCKS - block) as u64 },
+                Member::Behind(left) => LegState::Syncing { left_bytes: left.count_ones().into() },
+                Member::InSync => LegState::InSync,
+            },
+        };
+        let open = machine.array.as_ref().map(|array| Open {
+            width: array.width,
+            bytes: array.size,
+            mounted: array.is_mounted,
+            legs: array.legs.iter().map(|(id, it)| (*id, leg(it))).collect(),
+        });
+        let bytes = machine.file.as_ref().filter(|it| it.is_linked).map(|it| it.size);
+        Observed { bytes, offer: bytes.and(machine.offer).map(|it| it.to_string()), open }
+    }
+
+    pub(crate) fn work(&mut self, node: Node, work: Work) {
+        let is_mounted = self.array(node).map(|it| it.is_mounted);
+        let outcome = match &work {
+            Work::Make { bytes, source, .. } => self.make(node, *bytes, source),
+            Work::Enlarge(bytes) => self.file(node).map(|it| it.size = it.size.max(*bytes)),
+            Work::Erase => self.erase(node),
+            Work::Offer => self.offer(node),
+            Work::Fence => self.fence(node),
+            Work::Open { own, width } => self.open(node, *own, *width),
+            Work::CopyOut { name, .. } if is_mounted != Some(true) => self.copy_out(node, name),
+            Work::Join { leg, offer, .. } => match self.lay(node, *leg, offer.as_ref()) {
+                Ok(()) => return self.pass_gates(node, work),
+                failed => failed,
+            },
+            _ if is_mounted.is_some() => return self.pass_gates(node, work),
+            Work::Close | Work::Unmount | Work::Thaw | Work::Freeze => Ok(()),
+            _ => Err("it is closed"),
+        };
+        self.worked(node, outcome);
+    }
+
+    fn pass_gates(&mut self, node: Node, work: Work) {
+        if let Some(process) = &self.machines[node].process {
+            self.enqueue(node, Task::Work(process.id, work));
+        }
+    }
+
+    fn worked(&mut self, node: Node, outcome: Outcome) {
+        if let Err(why) = outcome {
+            self.trace(node, || format!("fails: {why}"));
+        }
+        let delay = self.delay(30);
+        self.tell(delay, node, Message::Worked(outcome.map_err(str::to_owned)));
+    }
+
+    /// The rest of some work, when the legs have answered `value` or are given up.
+    pub(crate) fn finish_work(&mut self, node: Node, process: u64, work: Work, value: Option<u64>) {
+        let forgets = self.flaw == Some(Flaw::OwnBitsForgotten);
+        let trusts_seed = self.flaw == Some(Flaw::SeedWithoutRecovery);
+        let sizes = self.machines.each_ref().map(|it| it.file.as_ref().map_or(0, |it| it.size));
+        let machine = &mut self.machines[node];
+        let runs = machine.process.as_ref().is_some_and(|it| it.id == process);
+        let Some(array) = machine.array.as_mut().filter(|_| runs) else { return };
+        let is_well = array.legs.values().all(|it| it.member == Member::InSync && !it.is_held);
+        let mut outcome = Ok(());
+        match (work, value) {
+            (Work::Close | Work::Unmount, _) if machine.agent.has_pod => {
+                outcome = Err("it is busy");
+            }
+            (Work::Close, _) => {
+                array.is_mounted = false;
+                array.legs.values_mut().for_each(|leg| leg.member = Member::Not);
+                return self.tell(20, node, Message::TakeDown);
+            }
+            (Work::Unmount, _) => array.is_mounted = false,
+            (Work::Thaw, _) => array.is_frozen = false,
+            (_, None) => outcome = Err("no copy answers"),
+            (Work::Mount, _) => array.is_mounted = true,
+            (Work::Freeze, _) => array.is_frozen = true,
+            (Work::CopyOut { name, .. }, _) => outcome = self.copy_out(node, &name),
+            (Work::Join { leg, whole: true, .. }, _) => {
+                array.legs.entry(leg).and_modify(|leg| leg.member = Member::Seeding(0));
+                self.count("whole resyncs");
+            }
+            (Work::Join { leg, .. }, Some(bits)) => {
+                array.bits |= if forgets { 0 } else { bits as u8 };
+                array.recover(leg, array.bits);
+                self.count("partial resyncs");
+            }
+            (Work::Seed(id), _) => match array.legs.get_mut(&id).map(|leg| &mut leg.member) {
+                Some(Member::Seeding(block)) if *block as u64 + 1 < array.size => *block += 1,
+                _ => array.recover(id, if trusts_seed { 0 } else { array.bits }),
+            },
+            (Work::SetWidth(width), _) if is_well && array.legs.len() <= width => {
+                array.width = width;
+            }
+            (Work::Grow(size), _)
+                if is_well && array.legs.values().all(|it| sizes[it.node] >= size) =>
+            {
+                array.size = array.size.max(size);
+                self.count("growths");
+            }
+            _ => outcome = Err("md refuses"),
+        }
+        self.worked(node, outcome);
+    }
+
+    pub(crate) fn take_down(&mut self, node: Node) {
+        self.machines[node].array = None;
+        self.worked(node, Ok(()));
+    }
+
+    pub(crate) fn work_on_gate(&mut self, node: Node, work: GateWork) {
+        let mut is_done = true;
+        match work {
+            GateWork::Heal(id, offer) => {
+                let (target, offer) = place(&offer);
+                let has_leg = self.array(node).is_some_and(|it| it.legs.contains_key(&id));
+                is_done = has_leg && self.answers(node, target, offer);
+                if is_done {
+                    self.count("heals");
+                    self.lead_to(node, id, offer);
+                }
+            }
+            GateWork::GiveUp(id) => {
+                self.count("legs given up");
+                self.give_up(node, id);
+            }
+            GateWork::Kill(_) => self.kill_pod(node),
+            // One after the other, and the own one last: the worst order.
+            GateWork::Abandon => {
+                let legs = self.array(node).into_iter().flat_map(|it| &it.legs);
+                if let Some((&id, _)) = legs.max_by_key(|(_, leg)| leg.offer.is_some()) {
+                    self.give_up(node, id);
+                    let delay = self.delay(100);
+                    return self.tell(delay, node, Message::Gate(GateWork::Abandon));
+                }
+            }
+        }
+        let delay = self.delay(20);
+        self.tell(delay, node, Message::GateWorked(is_done));
+    }
+
+    fn disk(&self, node: Node) -> Outcome {
+        if self.now < self.machines[node].harms.bad_disk_until {
+            Err("the disk fails")
+        } else {
+            Ok(())
+        }
+    }
+
+    fn file(&mut self, node: Node) -> Result<&mut File, &'static str> {
+        self.disk(node)?;
+        self.machines[node].file.as_mut().filter(|it| it.is_linked).ok_or("there is no file")
+    }
+
+    fn has_own_leg(&self, node: Node) -> bool {
+        self.machines[node].array.iter().flat_map(|it| it.legs.values()).any(|it| it.node == node)
+    }
+
+    fn make(&mut self, node: Node, bytes: u64, source: &str) -> Outcome {
+        self.disk(node)?;
+        if self.file(node).is_err() {
+            self.machines[node].file =
+                Some(File::new(bytes, if source.is_empty() { 0 } else { SOURCE }));
+            // An offer of a file that was lost is not one of this file.
+            self.machines[node].offer = None;
+        }
+        Ok(())
+    }
+
+    fn erase(&mut self, node: Node) -> Outcome {
+        self.disk(node)?;
+        if self.has_own_leg(node) || self.observe(node).offer.is_some() {
+            return Err("it is in use");
+        }
+        self.machines[node].file.iter_mut().for_each(|file| file.is_linked = false);
+        Ok(())
+    }
+
+    fn fence(&mut self, node: Node) -> Outcome {
+        self.machines[node].offer = None;
+        self.disk(node)?;
+        self.machines[node].file.iter_mut().for_each(|file| _ = file.serve(Request::Flush));
+        Ok(())
+    }
+
+    fn offer(&mut self, node: Node) -> Outcome {
+        if self.has_own_leg(node) {
+            return Err("it is in use");
+        }
+        self.fence(node)?;
+        self.file(node)?;
+        self.machines[node].offer = Some(self.number());
+        Ok(())
+    }
+
+    fn open(&mut self, node: Node, own: CopyId, width: usize) -> Outcome {
+        if !bugs::active(Bug::OpenUnfenced) {
+            self.fence(node)?;
+        }
+        let (size, bits) = self.file(node).map(|it| (it.size, it.bits))?;
+        self.promises.generation += 1;
+        let generation = self.promises.generation;
+        self.machines[node].array =
+            Some(Array { generation, size, width, bits, ..Array::default() });
+        self.add_leg(node, own, (node, None), Member::InSync);
+        self.count("opens");
+        Ok(())
+    }
+
+    fn lay(&mut self, node: Node, id: CopyId, offer: Option<&CopyOffer>) -> Outcome {
+        let (target, offer) = offer.map_or((node, None), place);
+        if offer.is_none() {
+            self.fence(node)?;
+            self.file(node)?;
+        }
+        let size = self.machines[target].file.as_ref().map_or(0, |it| it.size);
+        let array = self.array(node).ok_or("it is closed")?;
+        if array.legs.contains_key(&id) || array.legs.len() >= array.width || size < array.size {
+            return Err("md has no place for it");
+        }
+        if !self.answers(node, target, offer) {
+            return Err("it cannot be reached");
+        }
+        self.add_leg(node, id, (target, offer), Member::Not);
+        Ok(())
+    }
+
+    fn add_leg(&mut self, node: Node, id: CopyId, at: (Node, Option<u64>), member: Member) {
+        let (connection, heard_at) = (Some(self.number()), self.now);
+        let leg = Leg { node: at.0, offer: at.1, connection, heard_at, is_held: false, member };
+        self.array(node).map(|array| array.legs.insert(id, leg));
+    }
+
+    fn copy_out(&mut self, node: Node, name: &str) -> Outcome {
+        let is_mounted = self.array(node).is_some_and(|it| it.is_mounted);
+        if !is_mounted && (self.has_own_leg(node) || self.machines[node].offer.is_some()) {
+            return Err("it is in use");
+        }
+        let blocks = self.file(node)?.cached;
+        self.check_snapshot(name, &blocks);
+        Ok(())
+    }
+}
+
+fn place(offer: &CopyOffer) -> (Node, Option<u64>) {
+    let node = NAMES.iter().position(|name| *name == offer.address).expect("one of ours");
+    (node, Some(offer.name.parse().expect("a number")))
+}

@@ -1,0 +1,56 @@
+//! Each mistake is found, by a seed and for what it does to the volume.
+
+use podium_replicated_volumes::bugs::{self, Bug};
+
+use crate::faults::Flaw;
+use crate::world::World;
+
+const SEEDS: u64 = 3_000;
+
+/// The first world in which something is found that begins with one of these words.
+fn find(bug: Option<Bug>, flaw: Option<Flaw>, harms: &[&str]) -> World {
+    bugs::plant(bug);
+    let found = (1..=SEEDS).find_map(|seed| {
+        let mut world = World::new(seed, None);
+        world.flaw = flaw;
+        world.live();
+        let violation = world.report.violation.as_ref()?;
+        let is_harm = harms.iter().any(|harm| violation.contains(&format!("ms: {harm}")));
+        is_harm.then(|| println!("{bug:?} {flaw:?}: seed {seed} {violation}"))?;
+        Some(world)
+    });
+    bugs::plant(None);
+    found.unwrap_or_else(|| panic!("{bug:?} {flaw:?} is not found in {SEEDS} seeds"))
+}
+
+const DAMAGE: [&str; 5] =
+    ["too few replicas", "a lost write", "two writers", "copies differ", "no copy is in sync"];
+
+#[test]
+fn each_wrong_decision_damages_a_volume() {
+    for bug in Bug::ALL {
+        find(Some(*bug), None, &DAMAGE);
+    }
+}
+
+#[test]
+fn each_trap_of_the_kernel_damages_a_volume() {
+    for flaw in [
+        Flaw::NoGates,
+        Flaw::Reconnects,
+        Flaw::OwnBitsForgotten,
+        Flaw::InSyncUnflushed,
+        Flaw::SeedWithoutRecovery,
+    ] {
+        find(None, Some(flaw), &DAMAGE);
+    }
+}
+
+#[test]
+fn the_api_would_have_refused_those_that_show_in_the_record() {
+    let bugs =
+        [Bug::StaleTakesOver, Bug::OthersStayInSync, Bug::LastCopyStale, Bug::OfferAfterReboot];
+    for bug in bugs {
+        assert!(find(Some(bug), None, &DAMAGE).store.illegal > 0, "{bug:?}");
+    }
+}
