@@ -211,7 +211,7 @@ impl Course<'_> {
         self.order(turn, is_refused, &mut decision);
         let mut keep = Vec::new();
         if self.returns || self.upgrade.spec.applies() {
-            let room = self.go_on(&mut decision, &mut waits, &mut keep);
+            let room = self.go_on(turn, &mut decision, &mut waits, &mut keep);
             if !is_refused {
                 self.take_down(turn, room, &mut decision, &mut waits);
             }
@@ -253,7 +253,10 @@ impl Course<'_> {
             Place::Idle | Place::FellBack | Place::There => false,
         };
         let may_begin = |it: &&Traveller<'_>| it.member.serves && it.place == Place::Idle;
-        let first = self.line.iter().find(has_begun);
+        // Several machines have begun if the canary was unreachable for a while. The one that is furthest along keeps the turn.
+        let begun = self.line.iter().filter(has_begun);
+        let first =
+            begun.min_by_key(|it| (it.place != Place::Booting, it.member.cordon != Cordon::Ours));
         let first = first.or_else(|| self.line.iter().find(may_begin));
         first.map_or(Turn::Nobody, |first| Turn::Of(first.member.name))
     }
@@ -299,6 +302,7 @@ impl Course<'_> {
     /// Goes on with machines that are cordoned already, as many as may be away. Gives how many more may be.
     fn go_on<'a>(
         &'a self,
+        turn: Turn<'_>,
         decision: &mut Decision,
         waits: &mut Waits,
         keep: &mut Vec<&'a str>,
@@ -310,7 +314,7 @@ impl Course<'_> {
         let drains = |it: &&Traveller<'_>| it.is_due && it.place == Place::Staged;
         for it in self.line.iter().filter(ours).filter(drains) {
             // One that was off for a while may find that another has gone in its place.
-            if room > 0 {
+            if room > 0 && turn.is_of(it.member) {
                 room -= 1;
                 keep.push(it.member.name);
                 self.drain(it.member, decision, waits);

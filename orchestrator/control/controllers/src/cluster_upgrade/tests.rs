@@ -271,6 +271,32 @@ fn bad_version_reaches_one_machine() {
 }
 
 #[test]
+fn returning_canary_waits_while_its_replacement_boots() {
+    for cordon in [Cordon::No, Cordon::Ours] {
+        let mut cluster = Cluster::new();
+        cluster.machines.insert("n5", Machine::new(false));
+        cluster.ask(|spec| spec.max_unavailable = Some(2));
+        let advance = |cluster: &mut Cluster, name| {
+            for _ in 0..5 {
+                cluster.apply(cluster.decide());
+            }
+            cluster.machine(name).work();
+            cluster.machine(name).status.phase
+        };
+        assert_eq!(advance(&mut cluster, "n4"), OsPhase::Staged);
+        cluster.machine("n4").cordon = cordon;
+        cluster.machine("n4").serves = false;
+        assert_eq!(advance(&mut cluster, "n5"), OsPhase::Staged);
+        assert_eq!(advance(&mut cluster, "n5"), OsPhase::Booting);
+
+        cluster.machine("n4").serves = true;
+        assert_eq!(advance(&mut cluster, "n4"), OsPhase::Staged, "{cordon:?}");
+        cluster.run();
+        assert_eq!(cluster.versions(), ["0.2.0"; 5]);
+    }
+}
+
+#[test]
 fn all_return_when_the_third_machine_falls_back() {
     let mut cluster = Cluster::new();
     cluster.machine("n3").fate = Fate::FallsBack;
