@@ -5,10 +5,11 @@ MEMORY ?= 512
 NAME ?= demo
 SEED ?= 1
 STEPS ?= 3000
-SEEDS ?= 60
-FRESH ?= 6
+SEEDS ?= 66
+# Random seeds, in addition. `make long` sets this; `make test` gives the same result for the same commit.
+FRESH ?= 0
 # With fewer, what is promised for 99 of 100 cases would be asked of all.
-LOSSES ?= 100
+LOSSES ?= 106
 MINUTES ?= 60
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
@@ -178,7 +179,7 @@ sim-all: simulator
 	$(RELEASE)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
 	$(RELEASE)/podium-sim run --load tenants --nodes 3 --seeds 2
 	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
-	$(RELEASE)/podium-sim volumes --seeds 1000 --fresh 200
+	$(RELEASE)/podium-sim volumes --seeds 1200 --fresh $$((30 * $(FRESH)))
 
 # Each of them is run for each of the guarantees.
 loss-all: simulator
