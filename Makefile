@@ -210,16 +210,16 @@ bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
 	cargo build --release --locked -p podium-sim
 	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
-	--example serve --example serve_names --example serve_routes --example bench --example bare_init --example commit_rate --example start_times
-	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
+	--example serve --example serve_names --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
+	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
 	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) curl)
 	$(call install,$(BROWSER_PACKAGES))
-	$(CLIPPY) cargo build $(TESTS) --examples --message-format json-render-diagnostics > .podium/artifacts.json
-	PODIUM=$(PODIUM) $(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
+	$(CLIPPY) cargo build $(TESTS) --message-format json-render-diagnostics > .podium/artifacts.json
+	PODIUM=$(PODIUM) $(RELEASE)/../debug/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
 # One of the parsers of bytes from outside, for libFuzzer, for some minutes: SEED says which, and where it begins.

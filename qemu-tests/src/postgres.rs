@@ -7,19 +7,19 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_init::config::document::Document;
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::links::machine_name;
 
-use crate::ClusterOptions;
-use crate::links::machine_name;
 use crate::scenario::{POD_LIMIT, Rig, blank};
 
+mod failure;
 mod image;
-mod loss;
-mod wire;
+mod protocol;
 mod writer;
 
-pub use loss::Loss;
+pub use failure::Loss;
 
-use wire::Connection;
+use protocol::Connection;
 use writer::Writer;
 
 /// The one pod.

@@ -10,27 +10,27 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use podium_local_cluster::console::Console;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::{Cluster, ClusterOptions};
 
-use crate::console::Console;
-use crate::layout::Layout;
 use crate::tools::Tool;
-use crate::{Cluster, ClusterOptions};
 
-mod administrator;
-mod frozen;
-mod harm;
+mod availability;
+mod cli;
+mod gateway_client;
 mod machines;
 mod pods;
 mod power;
-mod replicated;
-mod visitor;
+mod replicated_volumes;
+mod snapshot;
 mod voters;
 
-pub use administrator::{podium, refused};
-pub use frozen::frozen;
+pub use cli::{podium, refused};
+pub use gateway_client::{SHOP, Visitor};
 pub use pods::client_on;
-pub use replicated::Replicated;
-pub use visitor::{SHOP, Visitor};
+pub use replicated_volumes::Replicated;
+pub use snapshot::frozen;
 
 /// How long a machine may take to become Ready on a busy host.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(300);

@@ -1,24 +1,20 @@
 //! Other versions of the image under test, made from it in a second, and how machines get them.
 //!
 //! A machine that is on gets one through its API, which checks it ([`Next`]). One that is off finds it in its other slot when it is
-//! switched on ([`Vm::put`]), put there as its node would have done it, but behind all checks.
+//! switched on (`Vm::put`), put there as its node would have done it, but behind all checks.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_image::derive::{self, Change};
-use podium_image::disk::ESP_START;
 use podium_image::newc::Tree;
 use podium_init::os_image::OsVersion;
-use podium_init::slots::{Partition, Rename, Tries};
+use podium_local_cluster::boot::OsImage;
+use podium_local_cluster::links::machine_name;
 use serde_json::{Value, json};
 
-use crate::boot::OsImage;
-use crate::links::machine_name;
 use crate::scenario::Rig;
-use crate::vm::Vm;
 
 const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
 /// Where the API has the machines.
@@ -77,33 +73,6 @@ impl Original {
     /// The image is damaged.
     pub fn derive_as(&self, change: &Change) -> anyhow::Result<Vec<u8>> {
         derive::derive(&self.uki, &self.stub, change)
-    }
-}
-
-impl Vm {
-    /// Has the machine, which is off, try an image when it is switched on.
-    ///
-    /// # Errors
-    /// It is on, or its disk does not take the image.
-    pub fn put(&mut self, version: OsVersion, image: &[u8], tries: Tries) -> anyhow::Result<()> {
-        let mut file = tempfile::tempfile()?;
-        file.write_all(image)?;
-        let mut partition = self.slots()?;
-        partition.stage(version, &file)?;
-        Ok(partition.rename(&[Rename { version, tries: Some(tries) }])?)
-    }
-
-    /// Makes a version of the machine, which is off, one to fall back to, as if it had served.
-    ///
-    /// # Errors
-    /// It is on, or its disk has no such version.
-    pub fn bless(&mut self, version: OsVersion) -> anyhow::Result<()> {
-        Ok(self.slots()?.rename(&[Rename { version, tries: None }])?)
-    }
-
-    fn slots(&mut self) -> anyhow::Result<Partition> {
-        ensure!(!self.is_on(), "{} is on", self.name());
-        Ok(Partition::open_inside(&self.disk(), ESP_START)?)
     }
 }
 

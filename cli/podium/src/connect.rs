@@ -16,14 +16,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use podium_qemu_tests::credentials::Credentials;
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::node_api::{Https, cluster_authority};
+use podium_client::credentials::Credentials;
+use podium_client::exit::Exit;
+use podium_client::https::{Https, cluster_authority};
+use podium_client::kubeconfig::{self, Context};
+use podium_local_cluster::layout::Layout;
 use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
 use serde_json::json;
 
-use crate::exit::Exit;
-use crate::kubeconfig::{self, Context};
 use crate::{cluster_name, progress, rig};
 
 pub(crate) mod api;
@@ -96,7 +96,7 @@ impl Where {
         }
         if let Some(rig) = self.rig(dir) {
             files.push(rig.kubeconfig());
-            files.extend(kubeconfig::merge::noted(&rig));
+            files.extend(crate::kubeconfig_merge::noted(&rig));
         }
         files
     }

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
-use podium_qemu_tests::boot::{Manifest, OsImage};
+use podium_local_cluster::boot::{Manifest, OsImage};
 use serde_json::json;
 
 use crate::cluster::machine::read_config;

@@ -10,16 +10,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use podium_client::exit::{self, Exit};
 
 use cluster::{form, machine, new};
-use exit::Exit;
 
 mod cluster;
 mod config;
 mod connect;
-mod exit;
 mod image;
-mod kubeconfig;
+mod kubeconfig_merge;
 mod manual;
 mod output;
 #[cfg(test)]

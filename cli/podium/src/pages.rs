@@ -2,7 +2,7 @@
 
 use clap::Parser as _;
 use clap::error::ErrorKind;
-use podium_qemu_tests::page::{steps, text};
+use podium_tidy::{markdown, steps};
 
 use crate::Arguments;
 
@@ -40,7 +40,7 @@ fn refusal(words: &[String], is_in_a_sentence: bool) -> Option<String> {
 #[test]
 fn every_podium_of_every_page_is_understood() {
     let (mut tried, mut wrong) = (0, Vec::new());
-    for page in text::all().expect("the pages") {
+    for page in markdown::all().expect("the pages") {
         let name = page.path.display();
         let blocks = page.blocks.iter().filter(|it| matches!(&*it.language, "sh" | "console"));
         let steps = blocks

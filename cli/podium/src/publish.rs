@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
+use podium_client::exit::Exit;
 use podium_image::built::Built;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{bundle, publish};
-use podium_qemu_tests::boot::{MANIFEST, OsImage};
-use podium_qemu_tests::registry::archive::{self, Name};
+use podium_local_cluster::boot::{MANIFEST, OsImage};
+use podium_local_cluster::registry::archive::{self, Name};
 use serde_json::json;
 
-use crate::exit::Exit;
 use crate::{Arguments, output, progress};
 
 /// The key's file, or the key itself, as CI systems hand secrets over.

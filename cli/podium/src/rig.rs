@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use podium_qemu_tests::layout::Layout;
+use podium_local_cluster::layout::Layout;
 
 use crate::cluster_name;
 

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context as _;
-
-use crate::debian;
-use crate::registry::content::{self, Image};
+use podium_local_cluster::debian;
+use podium_local_cluster::registry::content::{self, Image};
 
 const PROGRAMS: &str = "usr/lib/postgresql/15/bin";
 const LIBRARIES: [&str; 2] = ["lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"];

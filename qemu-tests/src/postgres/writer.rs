@@ -4,7 +4,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::wire::Connection;
+use super::protocol::Connection;
 
 /// A pause behind each transaction is so many times as long as that took, so that an emulated machine has time for heartbeats and
 /// resyncs however busy its host is…

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use podium_client::conditions::is_ready;
+use podium_local_cluster::console::tail;
+use podium_local_cluster::links::{machine_name, parse_machine};
 use serde_json::Value;
 
 use super::Rig;
-use crate::cluster::api::is_ready;
-use crate::console::tail;
-use crate::links::{machine_name, parse_machine};
 use crate::tools::Tool;
 
 /// More of a console than any scenario prints.

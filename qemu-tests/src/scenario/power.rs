@@ -1,8 +1,9 @@
 //! Power cuts that meet a disk at the worst moment.
 
+use podium_local_cluster::links::machine_name;
+use podium_local_cluster::write_cache::Chance;
+
 use super::Rig;
-use crate::links::machine_name;
-use crate::volatile::Chance;
 
 impl Rig {
     /// Cuts the power of these machines at once. If their disks have volatile caches, it waits for a moment in which one of them holds

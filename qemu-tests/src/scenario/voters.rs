@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use podium_client::https::Answer;
 use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
 use serde_json::{Value, json};
 
 use super::Rig;
 use super::machines::name;
-use crate::fault::Fault;
-use crate::links::machine_name;
-use crate::node_api::Answer;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 

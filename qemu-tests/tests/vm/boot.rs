@@ -8,11 +8,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::boot::Firmware;
+use podium_local_cluster::boot::Firmware;
+use podium_local_cluster::{Cluster, ClusterOptions, debian};
 use podium_qemu_tests::scenario::{
     BOOT_LIMIT, CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, blank, project, wait_console,
 };
-use podium_qemu_tests::{Cluster, ClusterOptions, debian};
 use ring::digest::{Context as Sum, SHA256};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;

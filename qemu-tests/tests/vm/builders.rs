@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::debian;
+use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::Rig;
 use serde_json::json;
 

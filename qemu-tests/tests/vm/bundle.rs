@@ -1,8 +1,8 @@
 //! `podium` alone, as in a job of CI without internet: a bundle becomes a cluster, which is frozen with its image, and goes on beside itself.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::registry::content;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::registry::content;
 use podium_qemu_tests::scenario::{POD_LIMIT, image, podium, project};
 use podium_qemu_tests::tools::Tool;
 use serde_json::Value;

@@ -7,9 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::ensure;
-use podium_qemu_tests::cluster::forward::PortForward;
-use podium_qemu_tests::first_hour::{self, Client, HELM, KUBECTL, Listening, Table};
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::cluster::port_forward::PortForward;
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::client_compat::{self, Client, HELM, KUBECTL, Listening, Table};
 use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, frozen, http_get};
 use podium_qemu_tests::terminal::Terminal;
 use podium_qemu_tests::tools::Tool;
@@ -55,7 +55,7 @@ fn a_proxy_leads_to_the_api(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn ports_of_pods_are_reached(rig: &mut Rig) -> anyhow::Result<()> {
-    let web = first_hour::files().join("web.yaml");
+    let web = client_compat::files().join("web.yaml");
     rig.kubectl.run(&["apply", "-f", &web.display().to_string()])?;
     rig.kubectl.run(&["rollout", "status", "deployment/web", POD_LIMIT])?;
     for minor in [33, 37] {

@@ -10,10 +10,10 @@ use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use anyhow::ensure;
-use podium_qemu_tests::ClusterOptions;
-use podium_qemu_tests::cluster::{Application, machine_address};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::{End, LinkFault, Path, machine_name};
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::cluster::{Application, machine_address};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
 use podium_qemu_tests::scenario::{Rig, Scenario, blank, http_get, project};
 
 /// Long enough for machines that could form a cluster, wrongly, to have done so: a right one takes them a few seconds.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use podium_init::config::document;
-use podium_qemu_tests::registry::content;
+use podium_local_cluster::registry::content;
+use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{
     BOOT_LIMIT, CLIENT, FILL, POD_LIMIT, Rig, Scenario, blank, wait_console,
 };
-use podium_qemu_tests::{Cluster, ClusterOptions};
 
 /// What kubectl prints when it is fed something wrong: all of it.
 fn refusal(rig: &Rig, arguments: &[&str], input: &str, expected: &str) -> anyhow::Result<()> {

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use podium_image::newc::{self, Node};
-use podium_qemu_tests::accelerator::Accelerator;
-use podium_qemu_tests::boot::OsImage;
-use podium_qemu_tests::debian;
-use podium_qemu_tests::process::Child;
+use podium_local_cluster::accelerator::Accelerator;
+use podium_local_cluster::boot::OsImage;
+use podium_local_cluster::debian;
+use podium_local_cluster::process::Child;
 use podium_qemu_tests::scenario::{image, project};
 
 /// Under emulation on a busy host; the tests are some seconds of work.

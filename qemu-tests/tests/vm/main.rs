@@ -18,6 +18,7 @@ mod recorder;
 mod recovery;
 mod redis;
 mod refusals;
+mod registry;
 mod replicated;
 mod rig;
 mod settings;

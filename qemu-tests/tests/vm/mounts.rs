@@ -7,8 +7,8 @@ use std::process::Command;
 
 use anyhow::ensure;
 use podium_init::config::document::{Machine, State};
+use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank};
-use podium_qemu_tests::{ClusterOptions, debian};
 use serde_json::Value;
 
 /// `victim` has a folder of its own; `root` sees the machine's processes and disks, and what it mounts in `/var`, the machine sees.

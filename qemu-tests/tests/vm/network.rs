@@ -8,9 +8,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::registry::content;
+use podium_local_cluster::registry::content;
+use podium_local_cluster::snapshot::LoadOptions;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, frozen, project};
-use podium_qemu_tests::snapshot::LoadOptions;
 use podium_switch::OutsidePort;
 
 /// The port of the gateway behind which the test itself answers.

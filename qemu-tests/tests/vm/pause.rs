@@ -4,7 +4,7 @@ mod extended {
     use std::time::{Duration, Instant};
 
     use anyhow::{Context as _, ensure};
-    use podium_qemu_tests::links::{End, LinkFault};
+    use podium_local_cluster::links::{End, LinkFault};
     use podium_qemu_tests::postgres::{Database, POD};
     use podium_qemu_tests::scenario::Rig;
 

@@ -1,7 +1,7 @@
 //! One machine whose power is cut again and again while clients write.
 //!
 //! A cut here is SIGKILL of QEMU, and a disk whose write cache is lost with it: of what the machine had written since its last
-//! flush, a random choice is there afterwards, down to single sectors ([`podium_qemu_tests::volatile`]). So a write that was
+//! flush, a random choice is there afterwards, down to single sectors ([`podium_local_cluster::write_cache`]). So a write that was
 //! acknowledged before it was flushed shows up as lost. `PODIUM_SEED` repeats the choices of a run, not its timing.
 
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use std::thread::{JoinHandle, park_timeout};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use podium_qemu_tests::node_api::{Breaker, Https, Session};
+use podium_client::https::{Breaker, Https, Session};
+use podium_local_cluster::write_cache::Chance;
 use podium_qemu_tests::scenario::{Rig, Scenario, blank};
-use podium_qemu_tests::volatile::Chance;
 use serde_json::{Value, json};
 
 /// Each is a boot.

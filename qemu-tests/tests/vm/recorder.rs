@@ -2,7 +2,7 @@
 //! read from the other. Neither has UEFI, and so no second slot.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::fault::Fault;
+use podium_local_cluster::fault::Fault;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, blank};
 use serde_json::Value;
 

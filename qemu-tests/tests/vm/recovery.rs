@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use anyhow::ensure;
 use podium_init::recovery::{LOST_PARAMETER, PATH};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, frozen};
 use serde_json::{Value, json};
 

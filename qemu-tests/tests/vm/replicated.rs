@@ -5,9 +5,9 @@
 mod extended;
 
 use anyhow::Context as _;
+use podium_local_cluster::write_cache::Chance;
 use podium_qemu_tests::postgres::{Database, Loss};
 use podium_qemu_tests::scenario::Rig;
-use podium_qemu_tests::volatile::Chance;
 
 #[test]
 fn a_database_outlives_its_machine() -> anyhow::Result<()> {

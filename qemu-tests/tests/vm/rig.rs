@@ -4,10 +4,10 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::{End, LinkFault, Path};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::{End, LinkFault, Path};
+use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{Rig, Scenario, blank};
-use podium_qemu_tests::{Cluster, ClusterOptions};
 
 /// Whether the machine's API answers a client on the host, through the switch.
 fn answers(cluster: &Cluster, machine: u16) -> bool {

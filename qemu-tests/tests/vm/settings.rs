@@ -2,8 +2,8 @@
 //! What needs the image for metal is the campaign `metal`'s.
 
 use anyhow::ensure;
-use podium_qemu_tests::ClusterOptions;
-use podium_qemu_tests::fault::Fault;
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::fault::Fault;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, podium, refused};
 
 const SCENARIOS: [Scenario; 5] = [

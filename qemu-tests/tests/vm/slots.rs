@@ -9,13 +9,13 @@ use std::ops::Range;
 use anyhow::Context as _;
 use podium_image::derive::{Change, Damage};
 use podium_init::slots::Tries;
-use podium_qemu_tests::boot::{Firmware, OsImage};
-use podium_qemu_tests::disk::copy_sparse;
+use podium_local_cluster::boot::{Firmware, OsImage};
+use podium_local_cluster::disk::copy_sparse;
+use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::write_log::WriteLog;
+use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{BOOT_LIMIT, Rig, blank, image, wait_console};
 use podium_qemu_tests::versions::{Next, Original};
-use podium_qemu_tests::volatile::Chance;
-use podium_qemu_tests::write_log::WriteLog;
-use podium_qemu_tests::{Cluster, ClusterOptions};
 
 /// Counting to three takes an emulated machine minutes. That it is done is shown in `podium_init::slots`, and by `make campaign ONLY=faults`.
 const ONE_TRY: Tries = Tries { left: 1, done: 0 };

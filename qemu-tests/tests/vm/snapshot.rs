@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::Snapshot;
-use podium_qemu_tests::fault::Fault;
+use podium_local_cluster::Snapshot;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::snapshot::LoadOptions;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, frozen};
-use podium_qemu_tests::snapshot::LoadOptions;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Machines ask for the time twice a minute, and an emulated one on a busy host takes its time.

@@ -13,12 +13,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::machine_name;
-use podium_qemu_tests::registry::content::static_bash;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
+use podium_local_cluster::registry::content::static_bash;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, frozen};
-use requests::Told;
 use serde_json::Value;
+
+use requests::Told;
 
 const ALL: [u16; 3] = [0, 1, 2];
 const PODS: &str = "PODIUM_PODS";

@@ -16,13 +16,13 @@ use clap::{Args, Subcommand};
 use podium_backup::archive::Archive;
 use podium_backup::format::Root;
 use podium_backup::{Key, Reader, wire};
+use podium_client::exit::Exit;
 use podium_types::kinds::podium::backup_plan::CONDITIONS;
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
 use super::socket;
 use crate::connect::{Api, Where, api};
-use crate::exit::Exit;
 use crate::{output, progress, secret};
 use source::{KeyFile, Source, runtime};
 

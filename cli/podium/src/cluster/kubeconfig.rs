@@ -4,11 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use podium_client::kubeconfig::Context;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, address, votes};
 use crate::connect::{Api, PORT, Secrets};
-use crate::kubeconfig::{Context, merge};
+use crate::kubeconfig_merge;
 use crate::output;
 
 const ANNOUNCEMENTS: &str = "/apis/podium.dev/v1/announcements";
@@ -36,17 +37,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         let config = portable(&options.of.api(dir)?).document(name, "admin");
         return output::tell(&config, format!("{config:#}"));
     }
-    let file = merge::target(options.kubeconfig.as_deref(), dir)?;
+    let file = kubeconfig_merge::target(options.kubeconfig.as_deref(), dir)?;
     let shown = file.display().to_string();
     if options.remove {
-        let removed = merge::remove(&file, name)?;
+        let removed = kubeconfig_merge::remove(&file, name)?;
         let words = if removed { "is taken out of" } else { "was not in" };
         let value = json!({"kubeconfig": shown, "removed": removed});
         return output::tell(&value, format!("cluster {name} {words} {shown}"));
     }
     let context = portable(&options.of.api(dir)?);
-    let context = merge::add(&file, &context, options.of.rig(dir).as_ref())?;
-    output::tell(&json!({"kubeconfig": shown, "context": context}), merge::added(&file, &context))
+    let context = kubeconfig_merge::add(&file, &context, options.of.rig(dir).as_ref())?;
+    output::tell(
+        &json!({"kubeconfig": shown, "context": context}),
+        kubeconfig_merge::added(&file, &context),
+    )
 }
 
 /// The cluster as `api` reaches it, with more ways to it.

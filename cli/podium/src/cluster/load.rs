@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
+use podium_client::exit::Exit;
 use podium_image::bundle::Bundle;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, list, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::{output, progress};
 
 mod pull;

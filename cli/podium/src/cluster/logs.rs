@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use podium_qemu_tests::console::Console;
-use podium_qemu_tests::links::{machine_name, parse_machine};
+use podium_client::exit::Exit;
+use podium_local_cluster::console::Console;
+use podium_local_cluster::links::{machine_name, parse_machine};
 
 use super::objects::{MACHINES, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::{output, progress};
 
 /// Until a console is looked at again: it is a file.

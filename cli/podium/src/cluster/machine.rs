@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
+use podium_client::exit::Exit;
 use podium_init::config;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, text, votes};
 use crate::connect::api::escaped;
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::output;
 
 /// A machine of a cluster.

@@ -6,7 +6,7 @@ use anyhow::bail;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
-use podium_qemu_tests::credentials::Credentials;
+use podium_client::credentials::Credentials;
 use serde_json::json;
 
 use crate::{cluster_name, output, rig, secret};

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use clap::Args;
+use podium_client::exit::Exit;
 use podium_diagnostics::path::{Facts, Outcome, Step, walk};
 use podium_types::backends::SERVICE_LABEL;
 use podium_types::namespace::SYSTEM;
@@ -14,7 +15,6 @@ use serde_json::json;
 use super::objects::{NODES, text};
 use crate::connect::api::escaped;
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::output;
 
 /// The API has the first address of Services, and names the tenth.

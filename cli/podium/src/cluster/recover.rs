@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use podium_client::exit::Exit;
 use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
 use serde_json::{Value, json};
 
 use crate::connect::Where;
-use crate::exit::Exit;
 use crate::{output, progress};
 
 /// A node begins anew in seconds. One in an emulator that has much to do takes longer.

@@ -12,13 +12,14 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
-use podium_qemu_tests::credentials::NewKey;
+use podium_client::credentials::NewKey;
+use podium_client::exit::Exit;
+use podium_client::kubeconfig::{self, Context};
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
-use crate::kubeconfig::{self, Context, merge};
+use crate::kubeconfig_merge;
 use crate::{output, progress};
 
 const PATH: &str = "/podium/v1/rotation";
@@ -157,8 +158,9 @@ fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let NewKey { key_pem, request } = NewKey::make()?;
     let given = order(api, &format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request)))?;
     let mut new: Context = api.context().clone();
-    if new.cluster[merge::AUTHORITY].is_string() {
-        new.cluster[merge::AUTHORITY] = json!(kubeconfig::data(text(&given, "/authority")));
+    if new.cluster[kubeconfig_merge::AUTHORITY].is_string() {
+        new.cluster[kubeconfig_merge::AUTHORITY] =
+            json!(kubeconfig::data(text(&given, "/authority")));
     }
     if let Some(certificate) = given["certificate"].as_str() {
         new.user = kubeconfig::user(certificate, &key_pem);
@@ -167,7 +169,7 @@ fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     tried.context(
         "nothing is written, as it would not work: is there a proxy with a certificate of its own?",
     )?;
-    merge::follow(files, api.context(), &new)
+    kubeconfig_merge::follow(files, api.context(), &new)
 }
 
 fn renewed(files: &[PathBuf]) -> String {

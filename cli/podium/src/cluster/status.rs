@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::Args;
-use podium_qemu_tests::cluster::api::is_ready;
+use podium_client::conditions::is_ready;
+use podium_client::exit::Exit;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, PodState, address, leader, text};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::rig::control::{self, MachineStatus, RigStatus};
 use crate::{output, progress};
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use podium_qemu_tests::cluster::api::is_ready;
+use podium_client::conditions::is_ready;
+use podium_client::exit::Exit;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, text, votes};
 use crate::connect::Where;
-use crate::exit::Exit;
 use crate::{output, progress};
 
 const ANNOTATION: &str = "podium.dev/store-key";

@@ -11,12 +11,12 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use clap::Args;
-use podium_qemu_tests::node_api::Answer;
+use podium_client::exit::Exit;
+use podium_client::https::Answer;
 use serde_json::{Value, json};
 
 use super::objects::MACHINES;
 use crate::connect::{Where, api};
-use crate::exit::Exit;
 use crate::{output, progress};
 
 /// The objects, and where they are.

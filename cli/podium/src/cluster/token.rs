@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use clap::{Args, Subcommand, ValueEnum};
+use podium_client::exit::Exit;
 use podium_init::config::{self, document::Document};
 use podium_peer::JoinToken;
 use podium_types::k8s::jiff::Timestamp;
@@ -21,7 +22,6 @@ use super::machine::read_config;
 use super::objects::{MACHINES, text};
 use crate::connect::api::escaped;
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::{output, rig, secret};
 
 const TOKENS: &str = "/apis/podium.dev/v1/jointokens";

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use podium_client::conditions::is_ready;
+use podium_client::exit::Exit;
+use podium_client::https::Answer;
 use podium_image::checksum;
-use podium_qemu_tests::cluster::api::is_ready;
-use podium_qemu_tests::node_api::Answer;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, leader, text, votes};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::{output, progress};
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";

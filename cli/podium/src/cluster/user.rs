@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use podium_qemu_tests::credentials::NewKey;
+use podium_client::credentials::NewKey;
+use podium_client::exit::Exit;
+use podium_client::kubeconfig::{self, Context};
 use serde_json::{Value, json};
 
 use super::kubeconfig::portable;
 use super::objects::{list, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
-use crate::kubeconfig::{self, Context};
 use crate::output;
 
 const PEOPLE: &str = "/apis/podium.dev/v1/people";

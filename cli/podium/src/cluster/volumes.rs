@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use podium_qemu_tests::cluster::api::is_ready;
+use podium_client::conditions::is_ready;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::replicated_volume::standing::{CopyStanding, Standing};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use podium_qemu_tests::cluster::api::is_ready;
+use podium_client::conditions::is_ready;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use clap::Args;
+use podium_client::exit::Exit;
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
 use crate::connect::api::escaped;
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
 use crate::output;
 
 const GROUP: &str = "/apis/podium.dev/v1";

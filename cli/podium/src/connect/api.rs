@@ -8,13 +8,13 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::node_api::{Answer, Events, Https, Session};
+use podium_client::exit::Exit;
+use podium_client::https::{Answer, Events, Https, Session};
+use podium_client::kubeconfig::Context;
 use serde_json::Value;
 
 use super::login::Login;
 use super::servers::{self, Server};
-use crate::exit::Exit;
-use crate::kubeconfig::Context;
 use crate::progress;
 
 /// What is said while an answer takes long.

@@ -6,15 +6,14 @@ use std::io::{IsTerminal as _, Read as _};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
+use podium_client::exit::Exit;
+use podium_client::kubeconfig::{Context, pem};
 use podium_tls::Trust;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder};
 use serde_json::{Value, json};
-
-use crate::exit::Exit;
-use crate::kubeconfig::{Context, pem};
 
 /// To pass over one of these would be to ask as somebody else, or by another way, than the file says.
 const REFUSED: [&str; 7] =

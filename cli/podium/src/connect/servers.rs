@@ -8,8 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::Context as _;
-
-use crate::exit::Exit;
+use podium_client::exit::Exit;
 
 /// Where machines serve the API.
 pub(crate) const PORT: u16 = 6443;

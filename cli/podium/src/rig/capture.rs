@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::links::End;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::links::End;
 use serde_json::json;
 
 use crate::rig::Name;

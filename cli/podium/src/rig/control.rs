@@ -8,12 +8,12 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::links::End;
+use podium_client::exit::Exit;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::links::End;
 use serde::{Deserialize, Serialize};
 
-use crate::exit::Exit;
 use crate::progress;
 
 /// What a client asks.

@@ -3,8 +3,8 @@
 use std::fs::File;
 
 use anyhow::{Context as _, bail, ensure};
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::links::machine_name;
 
 /// Holds four volumes of 10 GiB beside the images. Disks are sparse files.
 const DEFAULT_MEBIBYTES: u64 = 64 << 10;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::links::{self, End, LinkFault, parse_machine};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::links::{self, End, LinkFault, parse_machine};
 use serde_json::json;
 
 use crate::output;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use podium_qemu_tests::layout::Layout;
+use podium_local_cluster::layout::Layout;
 use serde_json::{Value, json};
 
 use super::control::{self, Connection};

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_init::config::document::Proxy;
-use podium_qemu_tests::cluster::{GATEWAY, HOST_NAME, Outbound, OutsidePort, is_metadata};
+use podium_local_cluster::cluster::{GATEWAY, HOST_NAME, Outbound, OutsidePort, is_metadata};
 use podium_tls::Url;
 
 use crate::progress;

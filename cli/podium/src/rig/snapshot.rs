@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::snapshot::{self, LoadOptions};
-use podium_qemu_tests::{Cluster, Snapshot};
+use podium_client::exit::Exit;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::snapshot::{self, LoadOptions};
+use podium_local_cluster::{Cluster, Snapshot};
 use serde_json::json;
 
 use crate::cluster::load::Archives;
-use crate::exit::Exit;
 use crate::rig::control::{self, Event, Request};
 use crate::rig::network::{Access, Network};
 use crate::rig::{Name, up};

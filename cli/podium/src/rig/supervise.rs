@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
-use podium_qemu_tests::Cluster;
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::Cluster;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::links::machine_name;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

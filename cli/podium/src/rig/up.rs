@@ -10,17 +10,17 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use podium_image::bundle::Bundle;
 use podium_init::config::document::Machine;
-use podium_qemu_tests::ClusterOptions;
-use podium_qemu_tests::boot::Firmware;
-use podium_qemu_tests::cluster::Application;
-use podium_qemu_tests::cluster::forward::PortForward;
-use podium_qemu_tests::layout::Layout;
-use podium_qemu_tests::wiring::{Subnet, Wiring};
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::boot::Firmware;
+use podium_local_cluster::cluster::Application;
+use podium_local_cluster::cluster::port_forward::PortForward;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::topology::{Subnet, Wiring};
 use serde_json::json;
 
 use crate::cluster::load::Archives;
 use crate::connect::Secrets;
-use crate::kubeconfig::merge;
+use crate::kubeconfig_merge;
 use crate::rig::control::{self, Connection, Event, Request};
 use crate::rig::network::{Access, Network};
 use crate::rig::{self, Name, disk};
@@ -256,16 +256,17 @@ pub(crate) fn start(
     })?;
     progress::note(if phases.is_empty() { phases } else { format!("\n{phases}\n") });
     let name = layout.name();
-    if let Err(error) = merge::renew(layout) {
+    if let Err(error) = kubeconfig_merge::renew(layout) {
         progress::note(format!("a kubeconfig still has the rig's old port: {error:#}"));
     }
     let loaded = images.load(|| Secrets::of(layout).api(dir));
     loaded.with_context(|| format!("cluster {name} is up, but without all its images"))?;
     let words = if merges {
-        let file = merge::target(None, dir)?;
-        let context = merge::add(&file, &merge::context_of(layout)?, Some(layout))
-            .with_context(|| format!("cluster {name} is up, but not in your kubeconfig"))?;
-        merge::added(&file, &context)
+        let file = kubeconfig_merge::target(None, dir)?;
+        let context =
+            kubeconfig_merge::add(&file, &kubeconfig_merge::context_of(layout)?, Some(layout))
+                .with_context(|| format!("cluster {name} is up, but not in your kubeconfig"))?;
+        kubeconfig_merge::added(&file, &context)
     } else {
         format!(
             "  export KUBECONFIG={kubeconfig}\n  kubectl get nodes\n\nor, to have it in your own kubeconfig: podium kubeconfig --merge --name {name}"
@@ -308,7 +309,7 @@ pub(crate) fn down(dir: &Path, Down { name, force, delete }: &Down) -> anyhow::R
 /// Deletes all that there is of a rig; gives lines that say so.
 fn remove(layout: &Layout) -> anyhow::Result<String> {
     let mut words = "\nits disks and secrets are deleted".to_owned();
-    match merge::forget(layout) {
+    match kubeconfig_merge::forget(layout) {
         Ok(files) => {
             words.extend(files.iter().map(|it| format!("\nit is taken out of {}", it.display())));
         }

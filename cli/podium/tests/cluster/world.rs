@@ -11,7 +11,7 @@ use podium_api::pipeline::Config;
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::NoPodStreams;
 use podium_api::{Pipeline, bootstrap, tokens};
-use podium_qemu_tests::node_api::Https;
+use podium_client::https::Https;
 use podium_store::{EphemeralStore, TransactionId};
 use serde_json::{Value, json};
 use tokio_rustls::TlsAcceptor;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use podium_local_cluster::vm::Serial;
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, wait_console};
-use podium_qemu_tests::vm::Serial;
 
 use super::a_pod_runs;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::node_api::Https;
+use podium_client::https::Https;
 use podium_qemu_tests::scenario::Rig;
 use serde_json::{Value, json};
 

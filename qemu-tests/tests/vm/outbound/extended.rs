@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_init::config::document::Machine;
-use podium_qemu_tests::cluster::{HOST_ADDRESS, HOST_NAME, Outbound};
+use podium_local_cluster::cluster::{HOST_ADDRESS, HOST_NAME, Outbound};
+use podium_local_cluster::topology::Subnet;
+use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, blank, podium, project, refused};
 use podium_qemu_tests::tools::Tool;
-use podium_qemu_tests::wiring::Subnet;
-use podium_qemu_tests::{ClusterOptions, debian};
 
 use super::servers::{self, BODY_BYTES, HUB};
 

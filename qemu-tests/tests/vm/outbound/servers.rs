@@ -4,8 +4,8 @@ use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 
-use podium_qemu_tests::cluster::GATEWAY;
-use podium_qemu_tests::registry::{Registry, content};
+use podium_local_cluster::cluster::GATEWAY;
+use podium_local_cluster::registry::{Registry, content};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 pub(super) const HUB: &str = "registry-1.docker.io";

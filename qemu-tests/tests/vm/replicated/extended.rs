@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::postgres::Database;
 use podium_qemu_tests::scenario::{Replicated, Rig};
 

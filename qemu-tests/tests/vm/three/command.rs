@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::debian;
+use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::{Rig, Scenario, refused};
 use serde_json::Value;
 

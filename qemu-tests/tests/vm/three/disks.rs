@@ -1,10 +1,10 @@
 //! One machine's disk lies, or is full; the others go on, and it comes back.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::clients::read_what_was_written;
-use podium_qemu_tests::disk::flip_bits_where;
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::disk::flip_bits_where;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::register_clients::read_what_was_written;
 use podium_qemu_tests::scenario::{FILL, PATIENCE, POD_LIMIT, Rig, Scenario};
 
 use super::ALL;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::clients::{Clients, Load, read_what_was_written};
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::history;
-use podium_qemu_tests::links::{LinkFault, machine_name};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::{LinkFault, machine_name};
+use podium_qemu_tests::linearizability;
+use podium_qemu_tests::register_clients::{Clients, Load, read_what_was_written};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario};
 
 use super::ALL;
@@ -47,10 +47,10 @@ fn five_leaders_die(rig: &mut Rig) -> anyhow::Result<()> {
     println!(
         "{} operations, {unknown} without an answer, longest gap between writes {:.1}s",
         done.len(),
-        history::longest_gap(&done).as_secs_f64()
+        linearizability::longest_gap(&done).as_secs_f64()
     );
     ensure!(done.len() as u64 > WRITES_BEFORE * KILLS as u64, "hardly anything was done");
-    Ok(history::check(&done)?)
+    Ok(linearizability::check(&done)?)
 }
 
 fn what_one_wrote_the_others_read(rig: &mut Rig) -> anyhow::Result<()> {

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::debian;
-use podium_qemu_tests::registry::content;
+use podium_local_cluster::debian;
+use podium_local_cluster::registry::content;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, image, podium, refused};
 use serde_json::{Value, json};
 

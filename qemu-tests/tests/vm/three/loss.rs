@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use podium_qemu_tests::cluster::api::is_ready;
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::{LinkFault, machine_name};
-use podium_qemu_tests::node_api::Https;
+use podium_client::conditions::is_ready;
+use podium_client::https::Https;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::{LinkFault, machine_name};
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario};
 
 use super::ALL;

@@ -1,7 +1,7 @@
 //! What machines have from each other.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::registry::content;
+use podium_local_cluster::registry::content;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario};
 use serde_json::json;
 

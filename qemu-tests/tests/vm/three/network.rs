@@ -1,8 +1,8 @@
 //! Pods on different nodes reach each other, by name and by address, over an encrypted network with the right MTU.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::links::{End, machine_name};
-use podium_qemu_tests::registry::content;
+use podium_local_cluster::links::{End, machine_name};
+use podium_local_cluster::registry::content;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, project};
 
 use super::ALL;

@@ -1,8 +1,8 @@
 //! People with a certificate of their own: let in at every machine, and out at every machine.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::credentials::NewKey;
-use podium_qemu_tests::node_api::{Answer, Https};
+use podium_client::credentials::NewKey;
+use podium_client::https::{Answer, Https};
 use podium_qemu_tests::scenario::{Rig, Scenario};
 use serde_json::{Value, json};
 

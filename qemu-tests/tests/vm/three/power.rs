@@ -2,7 +2,7 @@
 //! addresses are then.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::fault::Fault;
+use podium_local_cluster::fault::Fault;
 use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario};
 use serde_json::Value;
 
@@ -118,5 +118,5 @@ fn addresses_may_change(rig: &mut Rig) -> anyhow::Result<()> {
 fn in_thirty_days() -> anyhow::Result<String> {
     let mut date = std::process::Command::new("date");
     date.args(["--utc", "--date=30 days", "+%Y-%m-%dT%H:%M:%S"]);
-    Ok(String::from_utf8(podium_qemu_tests::debian::run(date)?)?.trim().to_owned())
+    Ok(String::from_utf8(podium_local_cluster::debian::run(date)?)?.trim().to_owned())
 }

@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use podium_client::https::Https;
 use podium_init::config::PEER_PORT;
-use podium_qemu_tests::node_api::Https;
 use podium_qemu_tests::scenario::{Rig, Scenario};
 
 use super::ALL;

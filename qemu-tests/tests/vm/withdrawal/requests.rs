@@ -1,7 +1,7 @@
 //! Clients that ask a Service all the time: a new connection for each request, and no second try.
 
 use anyhow::bail;
-use podium_qemu_tests::links::machine_name;
+use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 
 /// `sent` gets a dot when a request begins, `failed` one when it was not answered as it should have been. It starts no process for a

@@ -8,12 +8,13 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use minio::Minio;
-use podium_qemu_tests::cluster::GATEWAY;
-use podium_qemu_tests::debian;
+use podium_local_cluster::cluster::GATEWAY;
+use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::{Rig, blank};
 use podium_switch::OutsidePort;
 use serde_json::json;
+
+use minio::Minio;
 
 /// MinIO's port on the rig's gateway.
 const S3_PORT: u16 = 9000;

@@ -1,8 +1,8 @@
 //! Tokens, and which images a pod may use. That machines come and stay out by tokens is a story of `examples/years`.
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::cluster::GATEWAY;
-use podium_qemu_tests::registry::{GATEWAY_PORT, content};
+use podium_local_cluster::cluster::GATEWAY;
+use podium_local_cluster::registry::{GATEWAY_PORT, content};
 use podium_qemu_tests::scenario::{Rig, Scenario, refused};
 use rcgen::KeyPair;
 use serde_json::{Value, json};

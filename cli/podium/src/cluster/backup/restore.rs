@@ -16,8 +16,8 @@ use podium_backup::restore::{
     Belongs, Moving, Rooms, belongs, needs_hold, next_revision, place, set_hold,
 };
 use podium_backup::wire::{self, Beginning, Delivery, Phase, Piece, Restoring};
+use podium_client::https::Session;
 use podium_peer::frame;
-use podium_qemu_tests::node_api::Session;
 use serde::Serialize;
 use serde_json::{Value, json};
 

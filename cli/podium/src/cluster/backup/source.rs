@@ -6,10 +6,9 @@ use anyhow::Context as _;
 use clap::Args;
 use podium_backup::archive::Archive;
 use podium_backup::{Bucket, Key, Shelf};
+use podium_client::exit::Exit;
 use podium_tls::{Proxy, Trust};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
-
-use crate::exit::Exit;
 
 const HEADING: &str = "Which bucket";
 

@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use podium_client::exit::Exit;
 use podium_init::maintenance::{Answer, Ask, Description};
 use podium_init::sealing;
 use podium_peer::setup::{self, End, PORT};
@@ -14,7 +15,6 @@ use serde_json::json;
 
 use super::read_config;
 use crate::cluster::socket;
-use crate::exit::Exit;
 use crate::{output, progress, secret};
 
 /// Where a machine waits.

@@ -13,13 +13,14 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
-use podium_qemu_tests::credentials::{Credentials, NewKey};
+use podium_client::credentials::{Credentials, NewKey};
+use podium_client::exit::Exit;
+use podium_client::kubeconfig::{self, Context};
 use serde_json::json;
 
 use super::{PATH, PAUSE, order};
 use crate::connect::{Api, Where};
-use crate::exit::Exit;
-use crate::kubeconfig::{self, Context, merge};
+use crate::kubeconfig_merge;
 use crate::{output, progress, secret};
 
 /// Until another voter than the one that has admitted a key knows it.
@@ -64,7 +65,7 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
         {
             files.extend(credentials.replace_key(&key)?);
         }
-        files.extend(merge::follow(&at.kubeconfigs(dir), old, &new)?);
+        files.extend(kubeconfig_merge::follow(&at.kubeconfigs(dir), old, &new)?);
     }
     anyhow::ensure!(
         !files.is_empty(),

@@ -6,7 +6,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use podium_qemu_tests::cluster::api::is_ready;
+use podium_client::conditions::is_ready;
+use podium_client::exit::Exit;
 use podium_types::quantity;
 use serde::Serialize;
 use serde_json::Value;
@@ -14,7 +15,6 @@ use serde_json::Value;
 use crate::cluster::objects::{NODES, PodState, list, text};
 use crate::connect::Api;
 use crate::connect::api::escaped;
-use crate::exit::Exit;
 
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use podium_client::exit::Exit;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::replicated_volume::standing::{CopyStanding, Standing};
 use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, ReplicatedVolume};
@@ -13,7 +14,6 @@ use serde_json::json;
 
 use super::{State, VOLUMES};
 use crate::connect::Where;
-use crate::exit::Exit;
 use crate::{output, progress};
 
 /// A node takes a volume in a second. One in an emulator that has much to do takes longer.

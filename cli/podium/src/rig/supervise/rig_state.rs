@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use podium_qemu_tests::Capture;
-use podium_qemu_tests::Cluster;
-use podium_qemu_tests::Snapshot;
-use podium_qemu_tests::console::Console;
-use podium_qemu_tests::fault::Fault;
-use podium_qemu_tests::links::{End, describe, machine_name};
+use podium_local_cluster::Capture;
+use podium_local_cluster::Cluster;
+use podium_local_cluster::Snapshot;
+use podium_local_cluster::console::Console;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::{End, describe, machine_name};
 
 use super::{SHUT_DOWN_LIMIT, Turn};
 use crate::rig::boot::Boot;
@@ -39,7 +39,7 @@ struct Heard {
 impl RigState {
     pub(super) fn new(mut cluster: Cluster) -> Self {
         let wanted = cluster.on().into_iter().collect();
-        let heard = |machine: &podium_qemu_tests::vm::Vm| Heard {
+        let heard = |machine: &podium_local_cluster::vm::Vm| Heard {
             console: Console::open(&machine.console()),
             boot: Boot::default(),
             boots: machine.boots(),

@@ -1,0 +1,11 @@
+//! Status conditions of API objects.
+
+use serde_json::Value;
+
+/// Whether a Node, or whatever else has conditions, is Ready.
+#[must_use]
+pub fn is_ready(object: &Value) -> bool {
+    let conditions = object.pointer("/status/conditions").and_then(Value::as_array);
+    conditions
+        .is_some_and(|all| all.iter().any(|it| it["type"] == "Ready" && it["status"] == "True"))
+}

@@ -1,0 +1,270 @@
+//! Kubeconfigs as kubectl reads them: several files of which the first to name a thing wins, and paths from the folder of their file.
+//!
+//! They stay JSON values, so that nothing is lost that is not known here.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use crate::exit::Exit;
+
+/// A cluster's extension that names more servers. kubectl passes over it, and keeps it.
+const SERVERS: &str = "podium.dev/servers";
+/// Before the names of what is merged into a user's file.
+pub const PREFIX: &str = "podium-";
+/// The fields that name a file.
+const PATHS: [&str; 4] =
+    ["/certificate-authority", "/client-certificate", "/client-key", "/tokenFile"];
+
+/// One cluster, and one user of it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Context {
+    /// The cluster's.
+    pub name: String,
+    /// As under `clusters[].cluster`, with the authority in it: it is good on any machine. An object.
+    pub cluster: Value,
+    /// As under `users[].user`.
+    pub user: Value,
+    pub namespace: Option<String>,
+}
+
+impl Context {
+    /// The URLs of the cluster's servers; the first is the one that kubectl asks.
+    pub fn servers(&self) -> Vec<String> {
+        let extensions = self.cluster["extensions"].as_array().into_iter().flatten();
+        let ours = extensions.filter(|it| it["name"] == SERVERS);
+        let more = ours.filter_map(|it| it["extension"]["servers"].as_array()).flatten();
+        let all = std::iter::once(&self.cluster["server"]).chain(more);
+        all.filter_map(Value::as_str).map(str::to_owned).collect()
+    }
+
+    /// Names these instead.
+    pub fn set_servers(&mut self, urls: &[String]) {
+        let Some((first, more)) = urls.split_first() else { return };
+        let Some(cluster) = self.cluster.as_object_mut() else { return };
+        cluster.insert("server".to_owned(), json!(first));
+        let extensions = cluster.remove("extensions").and_then(|it| it.as_array().cloned());
+        let mut extensions = extensions.unwrap_or_default();
+        extensions.retain(|it| it["name"] != SERVERS);
+        if !more.is_empty() {
+            extensions.push(json!({"name": SERVERS, "extension": {"servers": more}}));
+        }
+        if !extensions.is_empty() {
+            cluster.insert("extensions".to_owned(), extensions.into());
+        }
+    }
+
+    /// A kubeconfig with this alone, under these names.
+    pub fn document(&self, name: &str, user: &str) -> Value {
+        let mut context = json!({"cluster": name, "user": user});
+        if let Some(namespace) = &self.namespace {
+            context["namespace"] = json!(namespace);
+        }
+        json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": name,
+            "clusters": [{"name": name, "cluster": self.cluster}],
+            "users": [{"name": user, "user": self.user}],
+            "contexts": [{"name": name, "context": context}],
+        })
+    }
+}
+
+/// The files that kubectl would read.
+pub fn files(named: Option<&Path>) -> Vec<PathBuf> {
+    match (named, named_files()) {
+        (Some(file), _) => vec![file.to_owned()],
+        (None, files) if files.is_empty() => home_file().into_iter().collect(),
+        (None, files) => files,
+    }
+}
+
+/// Those of `$KUBECONFIG`.
+pub fn named_files() -> Vec<PathBuf> {
+    let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
+    std::env::split_paths(&list).filter(|file| !file.as_os_str().is_empty()).collect()
+}
+
+/// The context of this name, or the current one.
+pub fn read(files: &[PathBuf], wanted: Option<&str>) -> anyhow::Result<Context> {
+    let mut all = Vec::new();
+    for file in files.iter().filter(|file| file.exists()) {
+        let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
+        let config = parse(&text).with_context(|| file.display().to_string())?;
+        all.push((std::path::absolute(file)?, config));
+    }
+    let names = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
+    if all.is_empty() {
+        return Err(Exit::Unreachable.because(format!(
+            "no cluster is named, and there is no {names}: say --kubeconfig or --name; `podium up` makes a rig"
+        )));
+    }
+    let mut current = all.iter().filter_map(|(_, config)| config["current-context"].as_str());
+    let Some(wanted) = wanted.or_else(|| current.find(|name| !name.is_empty())) else {
+        return Err(Exit::Unreachable.because(format!(
+            "no cluster is named, and there is no current context in {names}: say --context or --name"
+        )));
+    };
+    let find = |kind: &str, name: &str| {
+        all.iter().find_map(|(file, config)| entry(file, config, kind, name)).ok_or_else(|| {
+            Exit::Unreachable.because(format!(
+                "there is no {kind} {name:?} in {names}; `kubectl config get-contexts` shows what there is"
+            ))
+        })
+    };
+    let context = find("context", wanted)?;
+    let field = |name: &str| context[name].as_str().filter(|it| !it.is_empty());
+    let name = field("cluster").unwrap_or_default();
+    let mut cluster = find("cluster", name)?;
+    ensure!(cluster["server"].is_string(), "cluster {name} has no server in {names}");
+    if let (Some(authority), Some(fields)) =
+        (pem(&cluster, "certificate-authority")?, cluster.as_object_mut())
+    {
+        fields.remove("certificate-authority");
+        fields.insert("certificate-authority-data".to_owned(), json!(data(&authority)));
+    }
+    Ok(Context {
+        name: name.strip_prefix(PREFIX).unwrap_or(name).to_owned(),
+        cluster,
+        user: field("user").map(|user| find("user", user)).transpose()?.unwrap_or_default(),
+        namespace: field("namespace").map(str::to_owned),
+    })
+}
+
+/// What is in `<field>-data`, or else in the file `<field>`.
+pub fn pem(entry: &Value, field: &str) -> anyhow::Result<Option<String>> {
+    let bytes = match (entry[format!("{field}-data")].as_str(), entry[field].as_str()) {
+        (Some(data), _) => STANDARD
+            .decode(data.replace(char::is_whitespace, ""))
+            .with_context(|| format!("the kubeconfig's {field}-data"))?,
+        (None, Some(file)) => {
+            std::fs::read(file).with_context(|| format!("the kubeconfig's {field}, {file}"))?
+        }
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+/// PEM as the fields `…-data` have it.
+pub fn data(pem: &str) -> String {
+    STANDARD.encode(pem)
+}
+
+/// A user with a certificate.
+pub fn user(certificate_pem: &str, key_pem: &str) -> Value {
+    json!({"client-certificate-data": data(certificate_pem), "client-key-data": data(key_pem)})
+}
+
+/// `~/.kube/config`.
+pub fn home_file() -> Option<PathBuf> {
+    std::env::home_dir().map(|home| home.join(".kube").join("config"))
+}
+
+/// YAML or JSON; always an object.
+pub fn parse(text: &str) -> anyhow::Result<Value> {
+    let is_blank = text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'));
+    if is_blank {
+        return Ok(json!({}));
+    }
+    let config: Value = serde_json::from_str(text).or_else(|_| {
+        // The parser's own words quote the file, which is full of keys.
+        serde_saphyr::from_str(text).map_err(|error| match error.location() {
+            Some(place) => anyhow!("no YAML, in line {}", place.line()),
+            None => anyhow!("no YAML"),
+        })
+    })?;
+    ensure!(config.is_object(), "no kubeconfig");
+    Ok(config)
+}
+
+/// The context, cluster or user of this name, with paths that hold from anywhere.
+pub fn entry(file: &Path, config: &Value, kind: &str, name: &str) -> Option<Value> {
+    let all = config[format!("{kind}s")].as_array()?;
+    let mut entry = all.iter().find(|it| it["name"] == name)?[kind].clone();
+    // To kubectl, empty is left out.
+    if let Some(fields) = entry.as_object_mut() {
+        fields.retain(|_, value| value.as_str() != Some(""));
+    }
+    // A command without a slash is looked for in $PATH.
+    let is_path = entry["exec"]["command"].as_str().is_some_and(|it| it.contains('/'));
+    for pointer in PATHS.into_iter().chain(is_path.then_some("/exec/command")) {
+        if let Some(Value::String(path)) = entry.pointer_mut(pointer) {
+            *path = file.parent()?.join(&*path).display().to_string();
+        }
+    }
+    Some(entry)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: &str = "\
+current-context: shop
+contexts:
+- {name: shop, context: {cluster: podium-big, user: anna, namespace: shop}}
+clusters:
+- {name: podium-big, cluster: {server: 'https://10.0.2.11:6443', certificate-authority: ca.pem}}
+";
+    const SECOND: &str = "\
+current-context: other
+contexts:
+- {name: other, context: {cluster: podium-big}}
+clusters:
+- {name: podium-big, cluster: {server: 'https://hidden'}}
+users:
+- {name: anna, user: {token: '', tokenFile: token, client-key: /key, exec: {command: login}}}
+";
+
+    fn written(folder: &Path) -> Vec<PathBuf> {
+        std::fs::create_dir(folder.join("more")).expect("made");
+        for (file, text) in [("first", FIRST), ("more/second", SECOND), ("ca.pem", "PEM")] {
+            std::fs::write(folder.join(file), text).expect("written");
+        }
+        ["missing", "first", "more/second"].map(|file| folder.join(file)).into()
+    }
+
+    #[test]
+    fn the_first_file_to_name_a_thing_wins_and_paths_begin_at_their_file() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = written(folder.path());
+        let expected = Context {
+            name: "big".to_owned(),
+            cluster: json!({"server": "https://10.0.2.11:6443", "certificate-authority-data": "UEVN"}),
+            user: json!({
+                "tokenFile": folder.path().join("more/token"), "client-key": "/key", "exec": {"command": "login"},
+            }),
+            namespace: Some("shop".to_owned()),
+        };
+        assert_eq!(read(&files, None).expect("read"), expected);
+        assert_eq!(read(&files, Some("other")).expect("read").user, Value::Null);
+        let error = read(&files, Some("none")).expect_err("no such context");
+        assert!(error.to_string().starts_with("there is no context \"none\" in "), "{error}");
+    }
+
+    #[test]
+    fn more_servers_stand_beside_the_extensions_of_others() {
+        let cluster = json!({"server": "https://a", "extensions": [{"name": "theirs"}]});
+        let mut context = Context {
+            name: String::new(),
+            cluster: cluster.clone(),
+            user: Value::Null,
+            namespace: None,
+        };
+        let urls = ["https://b", "https://c"].map(str::to_owned);
+        context.set_servers(&urls);
+        assert_eq!(context.servers(), urls);
+        context.set_servers(&["https://a".to_owned()]);
+        assert_eq!(context.cluster, cluster);
+    }
+
+    #[test]
+    fn a_broken_file_is_not_quoted() {
+        let error = parse("users:\n- token: secret\n  ]broken: [\n").expect_err("no YAML");
+        assert!(!format!("{error:#}").contains("secret"), "{error:#}");
+        assert!(parse("- a list").is_err());
+        assert_eq!(parse("# nothing yet\n").expect("blank"), json!({}));
+    }
+}

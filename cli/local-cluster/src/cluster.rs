@@ -1,0 +1,584 @@
+//! A cluster of virtual machines: what it is made of, and its parts.
+//!
+//! How the rig speaks to the API is in [`api`], what can be done to machines and links in [`crate::fault`].
+
+use std::io::Write as _;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use podium_client::credentials::Credentials;
+use podium_init::config::document;
+use podium_switch::{Lease, MacAddress, Switch, SwitchConfig};
+
+use crate::accelerator::Accelerator;
+use crate::boot::{Firmware, OsImage};
+use crate::console::tail;
+use crate::layout::Layout;
+use crate::links::{Links, machine_name};
+use crate::registry::{self, Registry};
+use crate::topology::Wiring;
+use crate::vm::{Vm, VmOptions};
+
+pub mod api;
+mod initial_voters;
+pub mod port_forward;
+
+pub use api::{Login, kubeconfig, kubeconfig_for};
+pub use podium_switch::{HOST_ADDRESS, Outbound, OutsidePort, is_metadata};
+
+/// The DNS name of [`HOST_ADDRESS`] in a rig that is not offline.
+pub const HOST_NAME: &str = "host.podium.internal";
+
+/// The LAN of every rig; it exists only inside its switch, so rigs do not meet.
+pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+/// The first machine has .10, the second .11; the LAN is a /24.
+const FIRST_ADDRESS: u8 = 10;
+/// More do not fit the LAN, nor any host that this rig is meant for.
+pub const MACHINES_MAX: u16 = 100;
+/// How far a machine's second address is from its first: beyond the first ones of all machines.
+const ADDRESS_STEP: u8 = 120;
+/// Machines beyond these join as workers, unless the options say otherwise.
+const VOTERS: u16 = 3;
+/// The API's port on every node.
+pub const API_PORT: u16 = 6443;
+
+/// How a cluster is put together.
+#[derive(Clone, Debug)]
+pub struct ClusterOptions {
+    /// Where things are kept.
+    pub layout: Layout,
+    /// What the machines boot.
+    pub image: PathBuf,
+    /// How many machines.
+    pub machines: u16,
+    /// How many of them form the cluster; the others join it. Three, or all if there are fewer, if left out.
+    pub expect: Option<u32>,
+    /// Machines that never form a cluster: their config has `expect: 0`.
+    pub join_only: Vec<u16>,
+    /// Memory of each, in MiB.
+    pub memory_mebibytes: u32,
+    /// Virtual processors of each.
+    pub processors: u32,
+    /// The size of each machine's disk in MiB; it takes room on the host as the machine writes.
+    pub disk_mebibytes: u64,
+    /// How they boot.
+    pub firmware: Firmware,
+    /// KVM or not; found out if left out.
+    pub accelerator: Option<Accelerator>,
+    /// More host ports that the machines may reach on [`GATEWAY`].
+    pub outside: Vec<OutsidePort>,
+    /// Outbound connectivity through the host. The default is none: the rig is offline.
+    pub outbound: Option<Outbound>,
+    /// The `machine` section of every machine's config.
+    pub machine: Option<document::Machine>,
+    /// Whether to start the registry.
+    pub registry: bool,
+    /// The host port of the cluster's API (0: any free one).
+    pub api_port: u16,
+    /// Whether the machines' disks have a write cache that a power cut may empty.
+    pub volatile_cache: bool,
+    /// Whether the machines keep what their kernels said before a panic.
+    pub panic_store: bool,
+    /// Changes to the machine config, last before it is written.
+    pub adjust: fn(&mut document::Document),
+    /// More raw disks for every machine, after its own; only sensible for one machine.
+    pub extra_disks: Vec<PathBuf>,
+    /// What decides which frames bad links lose; random if left out. Tests print it when they fail.
+    pub seed: Option<u64>,
+    /// Changes to one machine's config, for machines that are not like the others.
+    pub adjust_one: fn(u16, &mut document::Document),
+    /// What the cluster runs as soon as it has formed.
+    pub application: Application,
+    /// On which subnets the machines are, and whether those have IPv6.
+    pub wiring: Wiring,
+}
+
+/// What a cluster runs without being asked.
+#[derive(Clone, Debug, Default)]
+pub struct Application {
+    /// Files with manifests, as for `kubectl apply`.
+    pub manifests: Vec<PathBuf>,
+    /// Files with its images, for the registry.
+    pub image_archives: Vec<PathBuf>,
+}
+
+impl Application {
+    /// The manifests as one text; none if there is none.
+    fn text(&self) -> anyhow::Result<Option<String>> {
+        let read = |path: &PathBuf| {
+            std::fs::read_to_string(path).with_context(|| path.display().to_string())
+        };
+        let texts = self.manifests.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
+        Ok((!texts.is_empty()).then(|| texts.join("\n---\n")))
+    }
+}
+
+impl ClusterOptions {
+    /// One machine of 512 MiB that boots `image` directly.
+    #[must_use]
+    pub fn new(layout: Layout, image: PathBuf) -> Self {
+        Self {
+            layout,
+            image,
+            machines: 1,
+            expect: None,
+            join_only: Vec::new(),
+            memory_mebibytes: 512,
+            processors: 2,
+            disk_mebibytes: 8 << 10,
+            firmware: Firmware::Direct,
+            accelerator: None,
+            outside: Vec::new(),
+            outbound: None,
+            machine: None,
+            registry: true,
+            api_port: 0,
+            volatile_cache: false,
+            panic_store: false,
+            adjust: |_| {},
+            extra_disks: Vec::new(),
+            seed: None,
+            adjust_one: |_, _| {},
+            application: Application::default(),
+            wiring: Wiring::default(),
+        }
+    }
+
+    /// The first machine keeps the state alone, and so many more are its workers.
+    #[must_use]
+    pub fn with_workers(self, workers: u16) -> Self {
+        Self {
+            machines: 1 + workers,
+            expect: Some(1),
+            adjust: |config| config.cluster.voters = Some(1),
+            // Each would form a cluster of its own.
+            adjust_one: |machine, config| config.cluster.expect = Some(u32::from(machine == 0)),
+            ..self
+        }
+    }
+
+    fn expected(&self) -> u32 {
+        let open = (0..self.machines).filter(|it| !self.wiring.hides(*it));
+        self.expect.unwrap_or_else(|| open.take(VOTERS.into()).map(|_| 1).sum())
+    }
+}
+
+/// What machines are put on: made by [`Cluster::prepare`], or kept in a snapshot.
+pub(crate) struct Base {
+    pub(crate) image: OsImage,
+    pub(crate) credentials: Credentials,
+    pub(crate) accelerator: (Accelerator, String),
+    pub(crate) registry: Option<Registry>,
+    /// Each machine's config.
+    pub(crate) configs: Vec<PathBuf>,
+}
+
+/// A cluster whose machines can be switched on. Dropping it cuts the power of all of them; their disks stay.
+#[derive(Debug)]
+pub struct Cluster {
+    layout: Layout,
+    credentials: Credentials,
+    accelerator: Accelerator,
+    accelerator_reason: String,
+    vms: Vec<Vm>,
+    addresses: Vec<Ipv4Addr>,
+    api_addresses: Vec<SocketAddr>,
+    /// Leads to whichever machine answers.
+    api_front: SocketAddr,
+    switch: Switch,
+    wiring: Wiring,
+    pub(crate) is_online: bool,
+    links: Links,
+    seed: u64,
+    time_offset_milliseconds: Option<i64>,
+    registry: Option<Registry>,
+    authority: Option<String>,
+    // Last: the sockets' folder goes when nothing uses it any more.
+    _sockets: tempfile::TempDir,
+}
+
+impl Cluster {
+    /// Makes what is missing (secrets, disks, registry) and starts the network; the machines are still off.
+    ///
+    /// # Errors
+    /// The image or a program is missing, or a port is taken.
+    pub fn prepare(options: &ClusterOptions) -> anyhow::Result<Self> {
+        ensure!(
+            (1..=MACHINES_MAX).contains(&options.machines),
+            "a rig has 1 to {MACHINES_MAX} machines, not {}",
+            options.machines
+        );
+        options.wiring.check(options.machines)?;
+        let image = OsImage::open(&options.image)?;
+        let credentials = Credentials::open_or_create(&options.layout.cluster())?;
+        let accelerator = match options.accelerator {
+            Some(accelerator) => (accelerator, "as asked".to_owned()),
+            None => Accelerator::detect(&image.kernel()),
+        };
+        let mut registry = options
+            .registry
+            .then(|| Registry::start(&options.layout.cache(), &options.layout.registry(), GATEWAY))
+            .transpose()?;
+        for file in &options.application.image_archives {
+            registry.as_mut().context("images need a registry")?.push_archive(file)?;
+        }
+        let configs =
+            write_machine_configs(options, &credentials, accelerator.0, registry.as_ref())?;
+        Self::assemble(options, Base { image, credentials, accelerator, registry, configs })
+    }
+
+    /// Makes disks that are missing and starts the network.
+    pub(crate) fn assemble(options: &ClusterOptions, base: Base) -> anyhow::Result<Self> {
+        let Base { image, credentials, accelerator, registry, configs } = base;
+        let (accelerator, accelerator_reason) = accelerator;
+        let sockets = tempfile::Builder::new().prefix("podium-").tempdir_in("/tmp")?;
+        let vms = make_machines(options, &image, accelerator, configs, sockets.path())?;
+        let seed = options.seed.map_or_else(random_seed, Ok)?;
+        let switch = start_switch(options, &vms, registry.as_ref(), seed)?;
+        let addresses: Vec<_> =
+            (0..options.machines).map(|it| options.wiring.address(it)).collect();
+        let apis: Vec<_> = addresses.iter().map(|it| SocketAddrV4::new(*it, API_PORT)).collect();
+        let api_addresses =
+            apis.iter().map(|api| switch.forward(0, *api)).collect::<Result<Vec<_>, _>>()?;
+        let api_front = switch.forward_to_any(options.api_port, apis)?;
+        Ok(Self {
+            layout: options.layout.clone(),
+            credentials,
+            accelerator,
+            accelerator_reason,
+            vms,
+            addresses,
+            api_addresses,
+            api_front,
+            switch,
+            wiring: options.wiring.clone(),
+            is_online: options.outbound.is_some(),
+            links: Links::new(options.machines),
+            seed,
+            time_offset_milliseconds: Some(0),
+            registry,
+            authority: None,
+            _sockets: sockets,
+        })
+    }
+
+    /// How the machines are run, and why.
+    #[must_use]
+    pub fn accelerator(&self) -> (Accelerator, &str) {
+        (self.accelerator, &self.accelerator_reason)
+    }
+
+    /// A time limit that suits a real machine, made longer for an emulated one.
+    #[must_use]
+    pub fn patient(&self, limit: Duration) -> Duration {
+        limit * self.accelerator.patience()
+    }
+
+    /// The machines.
+    pub fn machines(&mut self) -> &mut [Vm] {
+        &mut self.vms
+    }
+
+    /// How many there are.
+    #[must_use]
+    pub fn machine_count(&self) -> u16 {
+        u16::try_from(self.vms.len()).unwrap_or(u16::MAX)
+    }
+
+    /// One machine.
+    ///
+    /// # Panics
+    /// There is no machine `index`.
+    pub fn machine(&mut self, index: u16) -> &mut Vm {
+        &mut self.vms[usize::from(index)]
+    }
+
+    /// The machine `index`, if there is one.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn existing(&mut self, index: u16) -> anyhow::Result<&mut Vm> {
+        let count = self.vms.len();
+        let machine = self.vms.get_mut(usize::from(index));
+        machine.with_context(|| {
+            format!("there is no {}: this cluster has {count} machines", machine_name(index))
+        })
+    }
+
+    /// What decides which frames bad links lose, double and hold back.
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// On which subnets the machines are.
+    #[must_use]
+    pub fn wiring(&self) -> &Wiring {
+        &self.wiring
+    }
+
+    /// What is wrong with the links.
+    #[must_use]
+    pub fn links(&self) -> &Links {
+        &self.links
+    }
+
+    pub(crate) fn links_mut(&mut self) -> &mut Links {
+        &mut self.links
+    }
+
+    /// The network between them.
+    #[must_use]
+    pub fn switch(&self) -> &Switch {
+        &self.switch
+    }
+
+    /// The registry, if the cluster has one.
+    pub fn registry(&mut self) -> Option<&mut Registry> {
+        self.registry.as_mut()
+    }
+
+    /// The address that a machine has, or gets at its next boot.
+    ///
+    /// # Panics
+    /// There is no machine `index`.
+    #[must_use]
+    pub fn address(&self, index: u16) -> Ipv4Addr {
+        self.addresses[usize::from(index)]
+    }
+
+    /// Gives every machine another address, from its next boot on.
+    ///
+    /// # Errors
+    /// The switch has stopped.
+    pub fn readdress(&mut self) -> anyhow::Result<()> {
+        let other = |(address, index): (&Ipv4Addr, u16)| {
+            let first = self.wiring.address(index);
+            let [a, b, c, last] = first.octets();
+            let second = Ipv4Addr::new(a, b, c, last.saturating_add(ADDRESS_STEP));
+            if *address == first { second } else { first }
+        };
+        let addresses = self.addresses.iter().zip(0..).map(other).collect();
+        self.set_addresses(addresses)
+    }
+
+    /// Gives one machine another address, of which it learns when it next renews its lease, and says which.
+    ///
+    /// # Errors
+    /// The switch has stopped.
+    pub fn readdress_under_way(&mut self, index: u16) -> anyhow::Result<Ipv4Addr> {
+        let mut addresses = self.addresses.clone();
+        let address = &mut addresses[usize::from(index)];
+        *address = Ipv4Addr::from_bits(address.to_bits() + u32::from(ADDRESS_STEP));
+        // The server renews the leases before its last change; after two it knows the old one no more.
+        self.set_addresses(addresses.clone())?;
+        self.set_addresses(addresses)?;
+        Ok(self.address(index))
+    }
+
+    /// Gives the machines these addresses, in their order, from their next boot on.
+    pub(crate) fn set_addresses(&mut self, addresses: Vec<Ipv4Addr>) -> anyhow::Result<()> {
+        let leases = addresses.iter().zip(0..).map(|(address, index)| Lease {
+            mac: MacAddress::of_vm(index),
+            address: *address,
+            name: machine_name(index),
+        });
+        self.switch.lease(leases.collect())?;
+        self.addresses = addresses;
+        Ok(())
+    }
+
+    /// How far the time that the machines are told is from the host's; `None`: they are not told.
+    #[must_use]
+    pub fn time_offset_milliseconds(&self) -> Option<i64> {
+        self.time_offset_milliseconds
+    }
+
+    /// Changes the rig's time: what its time server says from now on (`None`: nothing), and what hardware clocks say at a
+    /// machine's next boots. Machines that are on ask within a minute.
+    ///
+    /// # Errors
+    /// The switch has stopped.
+    pub fn set_time(&mut self, offset_milliseconds: Option<i64>) -> anyhow::Result<()> {
+        self.switch.set_time(offset_milliseconds)?;
+        for vm in &mut self.vms {
+            vm.set_time(offset_milliseconds.unwrap_or_default());
+        }
+        self.time_offset_milliseconds = offset_milliseconds;
+        Ok(())
+    }
+
+    /// Where the cluster's API is on the host: at whichever machine answers.
+    #[must_use]
+    pub fn api_front(&self) -> SocketAddr {
+        self.api_front
+    }
+
+    /// Where a machine's API is on the host.
+    ///
+    /// # Panics
+    /// There is no machine `index`.
+    #[must_use]
+    pub fn api_address(&self, index: u16) -> SocketAddr {
+        self.api_addresses[usize::from(index)]
+    }
+
+    /// Where things are.
+    #[must_use]
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Switches all machines on that are off.
+    ///
+    /// # Errors
+    /// QEMU does not start.
+    pub fn power_on(&mut self) -> anyhow::Result<()> {
+        for vm in &mut self.vms {
+            if !vm.is_on() {
+                vm.power_on()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Presses all power buttons and waits; a machine that has not obeyed by then has its power cut.
+    ///
+    /// # Errors
+    /// QEMU cannot be reached or killed.
+    pub fn shut_down(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let deadline = Instant::now() + limit;
+        for vm in &mut self.vms {
+            if !vm.shut_down(deadline.saturating_duration_since(Instant::now())).unwrap_or(false) {
+                vm.cut_power()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The ends of all consoles.
+    #[must_use]
+    pub fn consoles(&self) -> String {
+        let console = |(index, vm): (u16, &Vm)| {
+            format!("--- console of {}\n{}", machine_name(index), tail(&vm.console(), 40))
+        };
+        (0..).zip(&self.vms).map(console).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// A machine's first address on the LAN.
+#[must_use]
+pub fn machine_address(index: u16) -> Ipv4Addr {
+    let [a, b, c, _] = GATEWAY.octets();
+    let last = FIRST_ADDRESS.saturating_add(u8::try_from(index).unwrap_or(u8::MAX));
+    Ipv4Addr::new(a, b, c, last)
+}
+
+/// Writes the config that the machines share, and those of machines that differ; returns each machine's.
+fn write_machine_configs(
+    options: &ClusterOptions,
+    credentials: &Credentials,
+    accelerator: Accelerator,
+    registry: Option<&Registry>,
+) -> anyhow::Result<Vec<PathBuf>> {
+    let mut config = credentials.machine_config(options.layout.name(), options.expected())?;
+    config.registries = registry.map(Registry::mirrors).unwrap_or_default();
+    config.machine.clone_from(&options.machine);
+    config.timings = Some(document::Timings { factor: Some(accelerator.timings_factor()) });
+    config.cluster.manifests = options.application.text()?;
+    config.cluster.peers.extend(options.wiring.peers(options.machines));
+    (options.adjust)(&mut config);
+    let shared = config.to_yaml()?;
+    if config.cluster.manifests.is_some() || options.machine.is_some() {
+        // What is wrong with them is better told here than on a console.
+        podium_init::config::decode(&shared)?;
+    }
+    let path = options.layout.machine_config();
+    write_private(&path, &shared).with_context(|| path.display().to_string())?;
+    let own = |index| {
+        let mut config = config.clone();
+        options.wiring.adjust(index, &mut config);
+        if options.join_only.contains(&index) {
+            config.cluster.expect = Some(0);
+        }
+        (options.adjust_one)(index, &mut config);
+        let yaml = config.to_yaml()?;
+        let own = options.layout.machine(index).join("machine.yaml");
+        if yaml == shared {
+            // A snapshot would prefer a file left by an earlier start.
+            let _ = std::fs::remove_file(own);
+            return Ok(path.clone());
+        }
+        std::fs::create_dir_all(options.layout.machine(index))?;
+        write_private(&own, &yaml).with_context(|| own.display().to_string())?;
+        Ok(own)
+    };
+    (0..options.machines).map(own).collect()
+}
+
+/// A machine config holds the cluster's token, and may hold the password of the user's proxy.
+fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
+    file.write_all(text.as_bytes())
+}
+
+fn make_machines(
+    options: &ClusterOptions,
+    image: &OsImage,
+    accelerator: Accelerator,
+    configs: Vec<PathBuf>,
+    sockets: &Path,
+) -> anyhow::Result<Vec<Vm>> {
+    let vm = |(index, config)| {
+        let vm_options = VmOptions {
+            index,
+            memory_mebibytes: options.memory_mebibytes,
+            processors: options.processors,
+            disk_mebibytes: options.disk_mebibytes,
+            accelerator,
+            firmware: options.firmware,
+            config,
+            extra_command_line: String::new(),
+            extra_disks: options.extra_disks.clone(),
+            clock: None,
+            volatile_cache: options.volatile_cache,
+            panic_store: options.panic_store,
+        };
+        let folder = options.layout.machine(index);
+        Vm::new(vm_options, image.clone(), folder, sockets.to_owned())
+    };
+    (0..).zip(configs).map(vm).collect()
+}
+
+fn random_seed() -> anyhow::Result<u64> {
+    let mut seed = [0; 8];
+    getrandom::fill(&mut seed)?;
+    Ok(u64::from_le_bytes(seed))
+}
+
+fn start_switch(
+    options: &ClusterOptions,
+    vms: &[Vm],
+    registry: Option<&Registry>,
+    seed: u64,
+) -> anyhow::Result<Switch> {
+    let ports = vms.iter().zip(0..).map(|(vm, it)| vm.port(options.wiring.address(it))).collect();
+    let to_registry =
+        registry.map(|it| OutsidePort { port: registry::GATEWAY_PORT, target: it.address() });
+    let names = ["registry.podium.test", "gateway.podium.test"].map(|it| (it.to_owned(), GATEWAY));
+    let host = options.outbound.is_some().then(|| (HOST_NAME.to_owned(), HOST_ADDRESS));
+    let config = SwitchConfig {
+        gateway: GATEWAY,
+        ports,
+        routing: options.wiring.routing(),
+        outside: options.outside.iter().copied().chain(to_registry).collect(),
+        names: names.into_iter().chain(host).collect(),
+        outbound: options.outbound.clone(),
+        seed,
+    };
+    Ok(Switch::start(&config)?)
+}

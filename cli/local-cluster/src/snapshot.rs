@@ -1,0 +1,407 @@
+//! A running cluster as a folder, from which it goes on as often as wanted, also twice at a time.
+//!
+//! [`Snapshot::save`] pauses all machines, writes them and what the rig knows of them, and lets them go on. [`Snapshot::load`]
+//! makes a cluster of its own, with its own disks, sockets and ports of the host. Its machines go on where they were; what they
+//! notice is that their connections with the host are gone, and that it is later, once they ask for the time.
+//!
+//! ```text
+//! snapshot.json                   what it needs, and what the rig knew
+//! token, admin.key, machine.yaml  as in the cluster's folder, and so on
+//! machines/n1/                    memory.zst, and as in the machine's folder: disk.raw, console.log …
+//! ```
+//!
+//! Deliberately not in it: frames that were under way, and what the registry holds, which all clusters share.
+
+use std::fs::Permissions;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use jiff::{SignedDuration, Timestamp};
+use podium_client::credentials::{self, Credentials};
+use podium_switch::{Outbound, OutsidePort};
+use serde::{Deserialize, Serialize};
+
+use crate::boot::{Firmware, OsImage};
+use crate::cluster::{Base, GATEWAY};
+use crate::disk::copy_sparse;
+use crate::layout::Layout;
+use crate::links::{LinkFault, machine_name};
+use crate::registry::Registry;
+use crate::topology::Wiring;
+use crate::vm::{UEFI_VARIABLES, Vm};
+use crate::{Cluster, ClusterOptions};
+
+mod compatibility;
+
+use compatibility::Needs;
+
+const RECORD: &str = "snapshot.json";
+const CONFIG: &str = "machine.yaml";
+const MEMORY: &str = "memory.zst";
+const DISK: &str = "disk.raw";
+/// What else a machine's folder may hold that it needs to go on, or to boot again.
+const MACHINE_FILES: [&str; 3] = ["console.log", CONFIG, UEFI_VARIABLES];
+
+/// A saved cluster.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    folder: PathBuf,
+    record: Record,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Record {
+    needs: Needs,
+    hardware: Hardware,
+    /// By the rig's clock.
+    saved_at: Timestamp,
+    #[serde(default)]
+    wiring: Wiring,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    online: bool,
+    links: Vec<LinkFault>,
+    machines: Vec<Machine>,
+}
+
+/// What each machine is made of.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Hardware {
+    memory_mebibytes: u32,
+    processors: u32,
+    disk_mebibytes: u64,
+    firmware: Firmware,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Machine {
+    address: Ipv4Addr,
+    power: Power,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Power {
+    Off,
+    Paused,
+    On,
+}
+
+/// Where and how a snapshot goes on.
+#[derive(Clone, Debug)]
+pub struct LoadOptions {
+    /// Of the new cluster, whose name must be free.
+    pub layout: Layout,
+    /// The image that the machines have booted.
+    pub image: PathBuf,
+    /// More host ports that the machines may reach on [`GATEWAY`].
+    pub outside: Vec<OutsidePort>,
+    /// Outbound connectivity through the host. The default is none: the rig is offline.
+    pub outbound: Option<Outbound>,
+    /// The host port of the cluster's API (0: any free one).
+    pub api_port: u16,
+    /// Whether the rig's time goes on from when the snapshot was saved. Otherwise it is the host's, and the machines' clocks jump
+    /// when they next ask, within a minute.
+    pub keep_time: bool,
+}
+
+impl LoadOptions {
+    /// A cluster in the host's time, on any free port.
+    #[must_use]
+    pub fn new(layout: Layout, image: PathBuf) -> Self {
+        Self { layout, image, outside: Vec::new(), outbound: None, api_port: 0, keep_time: false }
+    }
+}
+
+impl Snapshot {
+    /// Saves a cluster to `folder`, which must not exist. The machines are paused meanwhile, for some seconds.
+    ///
+    /// # Errors
+    /// The cluster has disks that cannot be saved, QEMU fails, or there is no room. Then there is no folder, and the machines go
+    /// on.
+    pub fn save(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<Self> {
+        ensure!(!folder.exists(), "{} exists already", folder.display());
+        let parent = folder.parent().context("a snapshot's folder has a name")?;
+        std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
+        // Complete, or not there; and the machines' keys are in it.
+        let partial = tempfile::Builder::new()
+            .prefix(".saving-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(parent)?;
+        let mut running = cluster.on();
+        running.retain(|index| !cluster.machine(*index).is_paused());
+        let paused = running.iter().try_for_each(|index| cluster.machine(*index).pause());
+        let written = paused.and_then(|()| write(cluster, &running, partial.path()));
+        // All of them, also when one has died.
+        let resumed: Vec<_> = running.iter().map(|it| cluster.machine(*it).resume()).collect();
+        written.context("save the cluster")?;
+        resumed.into_iter().collect::<anyhow::Result<()>>()?;
+        std::fs::rename(partial.keep(), folder).with_context(|| folder.display().to_string())?;
+        Self::open(folder)
+    }
+
+    /// The snapshot in `folder`.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn open(folder: &Path) -> anyhow::Result<Self> {
+        let path = folder.join(RECORD);
+        let context = || format!("{} is no snapshot of this rig", folder.display());
+        let text = std::fs::read_to_string(&path).with_context(context)?;
+        let record = serde_json::from_str(&text).with_context(context)?;
+        Ok(Self { folder: folder.to_owned(), record })
+    }
+
+    /// How many machines it has.
+    #[must_use]
+    pub fn machines(&self) -> usize {
+        self.record.machines.len()
+    }
+
+    /// Returns whether the saved cluster had outbound connectivity.
+    #[must_use]
+    pub fn was_online(&self) -> bool {
+        self.record.online
+    }
+
+    /// When it was saved, by its rig's clock.
+    #[must_use]
+    pub fn saved_at(&self) -> Timestamp {
+        self.record.saved_at
+    }
+
+    /// What it takes on the host's disk.
+    ///
+    /// # Errors
+    /// A file of it cannot be read.
+    pub fn size_bytes(&self) -> anyhow::Result<u64> {
+        size_bytes(&self.folder).with_context(|| self.folder.display().to_string())
+    }
+
+    /// Refuses what would not work: another image, another QEMU, another processor, another registry.
+    ///
+    /// # Errors
+    /// Says which.
+    pub fn check(&self, options: &LoadOptions) -> anyhow::Result<()> {
+        self.record.needs.check(options).with_context(|| format!("load {}", self.folder.display()))
+    }
+
+    /// Makes a cluster that goes on from here.
+    ///
+    /// # Errors
+    /// There is a cluster of that name, the snapshot does not fit ([`Self::check`]), or QEMU does not take it.
+    pub fn load(&self, options: &LoadOptions) -> anyhow::Result<Cluster> {
+        let layout = &options.layout;
+        let name = layout.name();
+        ensure!(
+            !layout.machine_config().exists(),
+            "there is a cluster {name} already; `podium down --name {name} --delete` deletes it"
+        );
+        self.check(options)?;
+        let loaded = self.copy_to(layout).and_then(|()| self.go_on(options));
+        if loaded.is_err() {
+            // What is half there would be in the way of the next attempt.
+            let _ = std::fs::remove_file(layout.machine_config());
+            let _ = std::fs::remove_dir_all(layout.cluster().join("machines"));
+        }
+        loaded.with_context(|| format!("load {}", self.folder.display()))
+    }
+
+    fn copy_to(&self, layout: &Layout) -> anyhow::Result<()> {
+        copy_cluster(&self.folder, &layout.cluster())?;
+        together(0..self.machines(), |index| {
+            let name = machine_name(u16::try_from(index)?);
+            copy_machine(&self.machine(&name), &layout.cluster().join("machines").join(name))
+        })
+    }
+
+    fn go_on(&self, options: &LoadOptions) -> anyhow::Result<Cluster> {
+        let mut cluster = self.assemble(options)?;
+        for fault in &self.record.links {
+            cluster.change_links(fault)?;
+        }
+        cluster.set_addresses(self.record.machines.iter().map(|it| it.address).collect())?;
+        let powers: Vec<Power> = self.record.machines.iter().map(|it| it.power).collect();
+        let on = |power: &Power| *power != Power::Off;
+        // By this thread, with which they would die.
+        for (vm, _) in cluster.machines().iter_mut().zip(&powers).filter(|it| on(it.1)) {
+            vm.start_frozen()?;
+        }
+        let machines = cluster.machines().iter_mut().zip(&powers).filter(|it| on(it.1));
+        together(machines, |(vm, _)| vm.load_memory(&self.machine(&vm.name()).join(MEMORY)))?;
+        for (vm, power) in cluster.machines().iter_mut().zip(&powers) {
+            if *power == Power::On {
+                vm.resume()?;
+            }
+        }
+        if options.keep_time {
+            let offset = self.record.saved_at.duration_since(Timestamp::now());
+            cluster.set_time(Some(i64::try_from(offset.as_millis())?))?;
+        }
+        Ok(cluster)
+    }
+
+    /// The cluster with all machines off.
+    fn assemble(&self, options: &LoadOptions) -> anyhow::Result<Cluster> {
+        let (layout, hardware, needs) =
+            (&options.layout, &self.record.hardware, &self.record.needs);
+        let registry = needs.registry_authority.is_some();
+        let registry = registry
+            .then(|| Registry::start(&layout.cache(), &layout.registry(), GATEWAY))
+            .transpose()?;
+        let machines = u16::try_from(self.machines())?;
+        let config = |index| {
+            let own = layout.machine(index).join(CONFIG);
+            if own.exists() { own } else { layout.machine_config() }
+        };
+        let base = Base {
+            image: OsImage::open(&options.image)?,
+            credentials: Credentials::open(&layout.cluster())?,
+            accelerator: (needs.accelerator, "as the snapshot".to_owned()),
+            registry,
+            configs: (0..machines).map(config).collect(),
+        };
+        let options = ClusterOptions {
+            machines,
+            memory_mebibytes: hardware.memory_mebibytes,
+            processors: hardware.processors,
+            disk_mebibytes: hardware.disk_mebibytes,
+            firmware: hardware.firmware,
+            outside: options.outside.clone(),
+            outbound: options.outbound.clone(),
+            api_port: options.api_port,
+            wiring: self.record.wiring.clone(),
+            ..ClusterOptions::new(layout.clone(), options.image.clone())
+        };
+        Cluster::assemble(&options, base)
+    }
+
+    fn machine(&self, name: &str) -> PathBuf {
+        self.folder.join("machines").join(name)
+    }
+}
+
+/// All snapshots in a folder, by name; those that cannot be read, too.
+///
+/// # Errors
+/// The folder cannot be read.
+pub fn list(folder: &Path) -> anyhow::Result<Vec<(String, anyhow::Result<Snapshot>)>> {
+    let entries = match std::fs::read_dir(folder) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| folder.display().to_string())?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if !name.starts_with('.') {
+            found.push((name, Snapshot::open(&path)));
+        }
+    }
+    found.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(found)
+}
+
+/// Writes a cluster whose machines are paused; those of `running` will go on.
+fn write(cluster: &mut Cluster, running: &[u16], folder: &Path) -> anyhow::Result<()> {
+    let record = Record::of(cluster, running)?;
+    let layout = cluster.layout().clone();
+    copy_cluster(&layout.cluster(), folder)?;
+    together(cluster.machines().iter_mut(), |vm| {
+        let to = folder.join("machines").join(vm.name());
+        copy_machine(&layout.machine(vm.options().index), &to)?;
+        if vm.is_on() { vm.save_memory(&to.join(MEMORY)) } else { Ok(()) }
+    })?;
+    Ok(std::fs::write(folder.join(RECORD), serde_json::to_string_pretty(&record)?)?)
+}
+
+impl Record {
+    fn of(cluster: &mut Cluster, running: &[u16]) -> anyhow::Result<Self> {
+        let (on, layout) = (cluster.on(), cluster.layout().clone());
+        let offset = SignedDuration::from_millis(cluster.time_offset_milliseconds().unwrap_or(0));
+        let (accelerator, has_registry) = (cluster.accelerator().0, cluster.registry().is_some());
+        let vm = cluster.machine(0);
+        let hardware = Hardware::of(vm)?;
+        let needs = Needs::of(vm.image(), accelerator, has_registry.then_some(&layout))?;
+        let machine = |index| Machine {
+            address: cluster.address(index),
+            power: match (on.contains(&index), running.contains(&index)) {
+                (_, true) => Power::On,
+                (true, false) => Power::Paused,
+                (false, false) => Power::Off,
+            },
+        };
+        Ok(Self {
+            needs,
+            hardware,
+            saved_at: Timestamp::now().checked_add(offset)?,
+            wiring: cluster.wiring().clone(),
+            online: cluster.is_online,
+            links: cluster.links().faults(),
+            machines: (0..cluster.machine_count()).map(machine).collect(),
+        })
+    }
+}
+
+impl Hardware {
+    /// All machines of a cluster are made of the same.
+    fn of(vm: &Vm) -> anyhow::Result<Self> {
+        let options = vm.options();
+        if options.volatile_cache || !options.extra_disks.is_empty() {
+            bail!("disks with a volatile cache, and more than one of a machine, cannot be saved");
+        }
+        Ok(Self {
+            memory_mebibytes: options.memory_mebibytes,
+            processors: options.processors,
+            disk_mebibytes: options.disk_mebibytes,
+            firmware: options.firmware,
+        })
+    }
+}
+
+fn copy_cluster(from: &Path, to: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir_all(to).with_context(|| to.display().to_string())?;
+    credentials::FILES.iter().chain([&CONFIG]).try_for_each(|name| copy(from, to, name))
+}
+
+fn copy_machine(from: &Path, to: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir_all(to).with_context(|| to.display().to_string())?;
+    copy_sparse(&from.join(DISK), &to.join(DISK)).with_context(|| to.display().to_string())?;
+    let there = MACHINE_FILES.iter().filter(|name| from.join(name).exists());
+    there.into_iter().try_for_each(|name| copy(from, to, name))
+}
+
+fn copy(from: &Path, to: &Path, name: &str) -> anyhow::Result<()> {
+    let (from, to) = (from.join(name), to.join(name));
+    std::fs::copy(&from, to).with_context(|| from.display().to_string()).map(drop)
+}
+
+/// Does `work` for all at the same time.
+fn together<T: Send>(
+    all: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> anyhow::Result<()> + Sync,
+) -> anyhow::Result<()> {
+    let work = &work;
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = all.into_iter().map(|one| scope.spawn(move || work(one))).collect();
+        let results = threads.into_iter().map(|it| {
+            it.join().unwrap_or_else(|_| bail!("a thread panicked, and its words are above"))
+        });
+        results.collect()
+    })
+}
+
+fn size_bytes(folder: &Path) -> std::io::Result<u64> {
+    let mut size = 0;
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        size +=
+            if metadata.is_dir() { size_bytes(&entry.path())? } else { metadata.blocks() * 512 };
+    }
+    Ok(size)
+}

@@ -1,0 +1,594 @@
+//! One virtual machine.
+
+mod hardware;
+mod hardware_faults;
+mod memory_wipe;
+
+use std::ffi::OsString;
+use std::net::Ipv4Addr;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, bail};
+use podium_switch::{MacAddress, PortConfig};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::accelerator::Accelerator;
+use crate::boot::{Firmware, OsImage};
+use crate::disk::{copy_sparse, flip_bits};
+use crate::links::machine_name;
+use crate::process::Child;
+use crate::qmp::Qmp;
+use crate::write_cache::{self, Chance, Lost};
+use crate::write_log::WriteLog;
+
+mod migration;
+mod slots;
+
+pub use hardware::{Board, Bus, Netboot, Serial};
+
+const QEMU: &str = "qemu-system-x86_64";
+/// Drive options for one byte a second, after a burst that covers the sectors read before the kernel starts.
+const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
+/// Those of a firmware that has never run.
+const OVMF_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
+/// What a machine's firmware remembers, in the machine's folder.
+pub const UEFI_VARIABLES: &str = "uefi-variables.fd";
+
+/// QEMU's name and version, as it says it.
+///
+/// # Errors
+/// QEMU is not installed.
+pub fn qemu_version() -> anyhow::Result<String> {
+    let mut command = Command::new(QEMU);
+    command.arg("--version");
+    let said = String::from_utf8(crate::debian::run(command)?)?;
+    Ok(said.lines().next().unwrap_or_default().to_owned())
+}
+
+/// What one machine is made of.
+#[derive(Clone, Debug)]
+pub struct VmOptions {
+    /// From 0; decides card and address.
+    pub index: u16,
+    /// Memory in MiB.
+    pub memory_mebibytes: u32,
+    /// Virtual processors.
+    pub processors: u32,
+    /// The disk's size in MiB. It is sparse: only what the machine writes takes room on the host.
+    pub disk_mebibytes: u64,
+    /// How it is run.
+    pub accelerator: Accelerator,
+    /// How it boots.
+    pub firmware: Firmware,
+    /// The machine config's file.
+    pub config: PathBuf,
+    /// Words appended to the image's kernel command line; direct boot only.
+    pub extra_command_line: String,
+    /// More raw disks, by path, after the machine's own.
+    pub extra_disks: Vec<PathBuf>,
+    /// QEMU's `-rtc base=`, for wrong clocks; the rig's time if left out.
+    pub clock: Option<String>,
+    /// Whether the machine's own disk has a write cache that a power cut empties ([`crate::write_cache`]).
+    pub volatile_cache: bool,
+    /// Whether the machine keeps what its kernel said before a panic (ACPI's ERST, as servers have it).
+    pub panic_store: bool,
+}
+
+/// A machine: its disk outlives its process.
+#[derive(Debug)]
+pub struct Vm {
+    /// What is plugged into it when it is switched on next.
+    pub board: Board,
+    options: VmOptions,
+    image: OsImage,
+    folder: PathBuf,
+    sockets: PathBuf,
+    running: Option<Running>,
+    boots: u32,
+    time_offset_milliseconds: i64,
+    product_name: Option<&'static str>,
+}
+
+#[derive(Debug)]
+struct Running {
+    process: Child,
+    qmp: Qmp,
+    paused: bool,
+    _tpm: Option<Child>,
+}
+
+impl Vm {
+    /// A machine whose disk and logs are in `folder`, and whose sockets (short paths) are in `sockets`. Makes its disk if
+    /// there is none: blank for direct boot, the image's for UEFI.
+    ///
+    /// # Errors
+    /// The disk cannot be made.
+    pub fn new(
+        options: VmOptions,
+        image: OsImage,
+        folder: PathBuf,
+        sockets: PathBuf,
+    ) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+        let mut vm = Self {
+            board: Board::default(),
+            options,
+            image,
+            folder,
+            sockets,
+            running: None,
+            boots: 0,
+            time_offset_milliseconds: 0,
+            product_name: None,
+        };
+        if !vm.disk().exists() {
+            vm.blank_disk().with_context(|| format!("make {}", vm.disk().display()))?;
+        }
+        Ok(vm)
+    }
+
+    /// What it is made of.
+    #[must_use]
+    pub fn options(&self) -> &VmOptions {
+        &self.options
+    }
+
+    /// What it boots.
+    pub(crate) fn image(&self) -> &OsImage {
+        &self.image
+    }
+
+    /// The machine's end of the switch.
+    #[must_use]
+    pub fn port(&self, address: Ipv4Addr) -> PortConfig {
+        PortConfig {
+            mac: MacAddress::of_vm(self.options.index),
+            address,
+            name: self.name(),
+            switch_path: self.socket("switch"),
+            guest_path: self.socket("guest"),
+        }
+    }
+
+    /// The machine's disk.
+    #[must_use]
+    pub fn disk(&self) -> PathBuf {
+        self.folder.join("disk.raw")
+    }
+
+    /// The disk as it was when the machine was switched on, and all that was written to it since; with a volatile cache only.
+    fn durable(&self) -> PathBuf {
+        self.folder.join("disk.durable.raw")
+    }
+
+    fn write_log(&self) -> PathBuf {
+        self.folder.join("disk.log")
+    }
+
+    /// What the machine has printed on its serial console since it was last switched on.
+    #[must_use]
+    pub fn console(&self) -> PathBuf {
+        self.folder.join("console.log")
+    }
+
+    /// Connects to the serial port.
+    ///
+    /// # Errors
+    /// The machine is off, or its port is not a [`Serial::Socket`].
+    pub fn connect_console(&self) -> anyhow::Result<UnixStream> {
+        UnixStream::connect(self.socket("console")).context("connect to the serial port")
+    }
+
+    /// Lets a [`Board::stalled_disk`] respond.
+    ///
+    /// # Errors
+    /// The machine is off, or QEMU does not respond.
+    pub fn release_disk(&mut self) -> anyhow::Result<()> {
+        let running = self.running.as_mut().context("the machine is off")?;
+        let unlimited = json!({
+            "device": "disk0", "bps": 0, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0,
+        });
+        running.qmp.command("block_set_io_throttle", unlimited).map(drop)
+    }
+
+    /// Replaces the disk by a blank one, as a technician would. The machine must be off.
+    ///
+    /// # Errors
+    /// The machine runs, or the disk cannot be made.
+    pub fn blank_disk(&mut self) -> anyhow::Result<()> {
+        if self.is_on() {
+            bail!("{} is on", self.name());
+        }
+        match self.options.firmware {
+            Firmware::Direct => {
+                std::fs::File::create(self.disk())?;
+            }
+            Firmware::Uefi => {
+                copy_sparse(&self.image.disk(), &self.disk())?;
+                std::fs::copy(OVMF_VARIABLES, self.folder.join(UEFI_VARIABLES))?;
+            }
+        }
+        std::fs::File::options()
+            .write(true)
+            .open(self.disk())?
+            .set_len(self.options.disk_mebibytes << 20)?;
+        Ok(())
+    }
+
+    /// More words for the kernel, when it is next booted directly.
+    pub fn add_to_command_line(&mut self, words: &str) {
+        self.options.extra_command_line += &format!(" {words}");
+    }
+
+    /// Gives it a disk of zeroes, whatever it boots by.
+    ///
+    /// # Errors
+    /// As of [`Vm::blank_disk`].
+    pub fn empty_disk(&mut self) -> anyhow::Result<()> {
+        self.blank_disk()?;
+        Ok(std::fs::File::create(self.disk())?.set_len(self.options.disk_mebibytes << 20)?)
+    }
+
+    /// Writes what its screen shows, as PNG.
+    ///
+    /// # Errors
+    /// It is off, or has no screen.
+    pub fn photograph(&mut self, file: &Path) -> anyhow::Result<()> {
+        let running = self.running.as_mut().context("the machine is off")?;
+        running.qmp.command("screendump", json!({"filename": file, "format": "png"})).map(drop)
+    }
+
+    /// Flips a bit of every place on the disk where `marker` stands, as a bad sector would, and tells how many there were.
+    /// The machine must be off.
+    ///
+    /// # Errors
+    /// The machine runs, or the disk cannot be read or written.
+    pub fn flip_bits(&mut self, marker: &[u8]) -> anyhow::Result<usize> {
+        if self.is_on() {
+            bail!("{} is on", self.name());
+        }
+        let disk = self.disk();
+        flip_bits(&disk, marker).with_context(|| disk.display().to_string())
+    }
+
+    /// Switches the machine on.
+    ///
+    /// # Errors
+    /// It is on already, or QEMU does not start; QEMU's words are in the error.
+    pub fn power_on(&mut self) -> anyhow::Result<()> {
+        if self.is_on() {
+            bail!("{} is on already", self.name());
+        }
+        if self.console().exists() {
+            std::fs::rename(self.console(), self.folder.join("console.previous.log"))?;
+        }
+        if self.options.volatile_cache {
+            copy_sparse(&self.disk(), &self.durable())?;
+            std::fs::File::create(self.write_log())?;
+        }
+        let mut command = self.qemu()?;
+        command.stdin(Stdio::null());
+        self.start(command)
+    }
+
+    fn start(&mut self, mut command: Command) -> anyhow::Result<()> {
+        // It may have switched itself off.
+        self.running = None;
+        self.boots += 1;
+        command.stdout(Stdio::null()).stderr(std::fs::File::create(self.complaints())?);
+        // A socket that a killed QEMU left would be taken for a live one.
+        let _ = std::fs::remove_file(self.socket("qmp"));
+        let _ = std::fs::remove_file(self.socket("guest"));
+        let _tpm = self.board.start_tpm(&self.socket("tpm"))?;
+        let mut process = Child::spawn(command)?;
+        match Qmp::connect(&self.socket("qmp")) {
+            Ok(qmp) => self.running = Some(Running { process, qmp, paused: false, _tpm }),
+            Err(error) => {
+                process.kill()?;
+                return Err(self.explained(error));
+            }
+        }
+        Ok(())
+    }
+
+    /// QEMU's words.
+    fn complaints(&self) -> PathBuf {
+        self.folder.join("qemu.log")
+    }
+
+    fn explained(&self, error: anyhow::Error) -> anyhow::Error {
+        let said = std::fs::read_to_string(self.complaints()).unwrap_or_default();
+        error.context(format!("start QEMU: {}", said.trim()))
+    }
+
+    /// Cuts the power: no flush, no goodbye. Nothing happens to a machine that is off.
+    ///
+    /// # Errors
+    /// QEMU cannot be killed.
+    pub fn cut_power(&mut self) -> anyhow::Result<()> {
+        match self.running.take() {
+            Some(mut running) => Ok(running.process.kill()?),
+            None => Ok(()),
+        }
+    }
+
+    /// Cuts the power of a machine whose disk has a volatile cache; `chance` decides what of the cache is lost.
+    ///
+    /// # Errors
+    /// The machine is off or its disk has no such cache, QEMU cannot be killed, or the disk cannot be made.
+    pub fn cut_power_and_cache(&mut self, chance: &mut Chance) -> anyhow::Result<Lost> {
+        if !self.options.volatile_cache || self.running.is_none() {
+            bail!("{} is off or its disk has no volatile cache", self.name());
+        }
+        self.cut_power()?;
+        let lost = write_cache::replay(&self.write_log(), &self.durable(), chance)?;
+        std::fs::rename(self.durable(), self.disk())?;
+        Ok(lost)
+    }
+
+    /// All that was written to the disk since the machine was switched on.
+    ///
+    /// # Errors
+    /// The disk has no volatile cache, and so no such log.
+    pub fn writes(&self) -> anyhow::Result<WriteLog> {
+        WriteLog::open(&self.write_log())
+    }
+
+    /// Cuts the power of a machine whose disk has a volatile cache, and moves away the disk as it was when the machine was switched on,
+    /// and the log of all that was written to it since.
+    ///
+    /// # Errors
+    /// There is no such cache, QEMU cannot be killed, or the files not be moved.
+    pub fn take_writes(&mut self, disk: &Path, log: &Path) -> anyhow::Result<()> {
+        self.cut_power()?;
+        std::fs::rename(self.durable(), disk)?;
+        Ok(std::fs::rename(self.write_log(), log)?)
+    }
+
+    /// Presses the power button and waits until the machine is off. `false`: it still ran at `limit`.
+    ///
+    /// # Errors
+    /// QEMU does not answer.
+    pub fn shut_down(&mut self, limit: Duration) -> anyhow::Result<bool> {
+        let Some(running) = &mut self.running else { return Ok(true) };
+        running.qmp.command("system_powerdown", json!({}))?;
+        if running.process.wait_for(limit)?.is_none() {
+            return Ok(false);
+        }
+        self.running = None;
+        Ok(true)
+    }
+
+    /// Waits until the machine switches itself off. `false`: it still ran at `limit`.
+    ///
+    /// # Errors
+    /// QEMU cannot be waited for.
+    pub fn wait_off(&mut self, limit: Duration) -> anyhow::Result<bool> {
+        let Some(running) = &mut self.running else { return Ok(true) };
+        if running.process.wait_for(limit)?.is_none() {
+            return Ok(false);
+        }
+        self.running = None;
+        Ok(true)
+    }
+
+    /// Stops QEMU itself in whatever it is doing, or lets it go on.
+    pub fn halt(&self, is_halted: bool) -> anyhow::Result<()> {
+        let Some(running) = &self.running else { bail!("{} is off", self.name()) };
+        Ok(running.process.signal(if is_halted { Signal::STOP } else { Signal::CONT })?)
+    }
+
+    /// Stops the machine's processors; the world goes on without it. QEMU flushes its disks then: a cut behind this loses nothing.
+    ///
+    /// # Errors
+    /// The machine is off, or QEMU does not answer.
+    pub fn pause(&mut self) -> anyhow::Result<()> {
+        self.qmp("stop", true)
+    }
+
+    /// Lets a paused machine go on.
+    ///
+    /// # Errors
+    /// The machine is off, or QEMU does not answer.
+    pub fn resume(&mut self) -> anyhow::Result<()> {
+        self.qmp("cont", false)
+    }
+
+    /// Whether it is paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.paused)
+    }
+
+    /// What the machine's hardware clock says when it is switched on next: `YYYY-MM-DD` or `YYYY-MM-DDTHH:MM:SS` in UTC, or the
+    /// rig's time.
+    pub fn set_clock(&mut self, clock: Option<String>) {
+        self.options.clock = clock;
+    }
+
+    /// Sets the product name in the firmware's DMI data, from the next power-on.
+    pub fn set_product_name(&mut self, name: &'static str) {
+        self.product_name = Some(name);
+    }
+
+    /// How far the rig's time is from the host's.
+    pub(crate) fn set_time(&mut self, offset_milliseconds: i64) {
+        self.time_offset_milliseconds = offset_milliseconds;
+    }
+
+    fn hardware_clock(&self) -> Option<String> {
+        if self.options.clock.is_some() || self.time_offset_milliseconds == 0 {
+            return self.options.clock.clone();
+        }
+        let offset = jiff::SignedDuration::from_millis(self.time_offset_milliseconds);
+        let time = jiff::Timestamp::now().checked_add(offset).ok()?;
+        Some(time.strftime("%Y-%m-%dT%H:%M:%S").to_string())
+    }
+
+    /// Whether the machine's process lives.
+    #[must_use]
+    pub fn is_on(&mut self) -> bool {
+        let Some(running) = &mut self.running else { return false };
+        !matches!(running.process.wait_for(Duration::ZERO), Ok(Some(_)))
+    }
+
+    /// How often it has been switched on by this rig.
+    #[must_use]
+    pub fn boots(&self) -> u32 {
+        self.boots
+    }
+
+    /// When it began anew since it was switched on, whoever wanted it.
+    ///
+    /// # Errors
+    /// It is off, or QEMU does not answer.
+    pub fn resets(&mut self) -> anyhow::Result<Vec<SystemTime>> {
+        let name = self.name();
+        self.running.as_mut().with_context(|| format!("{name} is off"))?.qmp.resets()
+    }
+
+    /// The id of QEMU's process, if it is on.
+    #[must_use]
+    pub fn process_id(&self) -> Option<u32> {
+        self.running.as_ref().map(|running| running.process.id())
+    }
+
+    fn qmp(&mut self, name: &str, pauses: bool) -> anyhow::Result<()> {
+        let Some(running) = &mut self.running else { bail!("{} is off", self.name()) };
+        running.qmp.command(name, json!({}))?;
+        running.paused = pauses;
+        Ok(())
+    }
+
+    pub(crate) fn name(&self) -> String {
+        machine_name(self.options.index)
+    }
+
+    fn socket(&self, name: &str) -> PathBuf {
+        self.sockets.join(format!("{}.{name}", self.options.index))
+    }
+
+    fn qemu(&self) -> anyhow::Result<Command> {
+        let mut command = Command::new(QEMU);
+        command.args(self.arguments());
+        // It costs the host all of the machine's memory, so only those have it that are made to change versions.
+        if (self.options.firmware, self.options.accelerator) == (Firmware::Uefi, Accelerator::Tcg) {
+            let file = self.folder.join("eraser");
+            std::fs::write(&file, memory_wipe::program(self.options.memory_mebibytes))
+                .context("write the machine's eraser")?;
+            command.arg("-device").arg(format!("loader,file={}", file.display()));
+        }
+        Ok(command)
+    }
+
+    /// The log is appended to, because a machine restored from a snapshot continues it.
+    fn console_device(&self) -> Option<String> {
+        let [log, socket] =
+            [self.console(), self.socket("console")].map(|it| it.display().to_string());
+        match self.board.serial {
+            Serial::File => Some(format!("file,id=console,append=on,path={log}")),
+            Serial::Socket => Some(format!(
+                "socket,id=console,server=on,wait=off,path={socket},logappend=on,logfile={log}"
+            )),
+            Serial::None => None,
+        }
+    }
+
+    fn arguments(&self) -> Vec<OsString> {
+        let (options, board) = (&self.options, &self.board);
+        let mut all: Vec<OsString> = Vec::new();
+        let mut add = |name: &str, value: String| all.extend([name.into(), value.into()]);
+        // Probing the ports of an AHCI controller that nothing hangs on takes an emulated machine most of a second.
+        add("-machine", "q35,sata=off".to_owned());
+        add("-m", options.memory_mebibytes.to_string());
+        add("-smp", options.processors.to_string());
+        add("-display", "none".to_owned());
+        match self.console_device() {
+            Some(device) => {
+                add("-chardev", device);
+                add("-serial", "chardev:console".to_owned());
+            }
+            None => add("-serial", "none".to_owned()),
+        }
+        add("-qmp", format!("unix:{},server=on,wait=off", self.socket("qmp").display()));
+        add("-device", "virtio-rng-pci".to_owned());
+        // A watchdog, which resets a machine that does not feed it any more.
+        add("-device", "i6300esb".to_owned());
+        if options.panic_store {
+            let file = self.folder.join("panics").display().to_string();
+            add(
+                "-object",
+                format!("memory-backend-file,id=panics,mem-path={file},size=256K,share=on"),
+            );
+            add("-device", "acpi-erst,memdev=panics".to_owned());
+        }
+        add(
+            "-netdev",
+            format!(
+                "dgram,id=net0,local.type=unix,local.path={},remote.type=unix,remote.path={}",
+                self.socket("guest").display(),
+                self.socket("switch").display()
+            ),
+        );
+        let mac = MacAddress::of_vm(options.index);
+        // The card's own ROM is iPXE, and not what a server's firmware is like.
+        let own_driver = if board.netboot.is_some() { ",romfile=" } else { "" };
+        add("-device", format!("{},netdev=net0,mac={mac}{own_driver}", board.card));
+        let own = self.disk();
+        for (index, disk) in std::iter::once(&own).chain(&options.extra_disks).enumerate() {
+            let logged = options.volatile_cache && index == 0;
+            let drive = if logged {
+                write_cache::drive(disk, &self.write_log())
+            } else {
+                // Without unmap, the inode tables that ext4 zeroes would take space on the host.
+                format!("file={},format=raw,discard=unmap", disk.display())
+            };
+            let stall = if board.stalled_disk && index == 0 { STALL } else { "" };
+            add("-drive", format!("if=none,id=disk{index},{drive}{stall}"));
+            // QEMU 7.2 spoils the log when it writes zeroes.
+            let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
+            let bus = if index == 0 { board.bus } else { Bus::Virtio };
+            for device in bus.devices(&format!("disk{index}"), false) {
+                add("-device", format!("{device}{features}"));
+            }
+        }
+        for (name, value) in board.arguments(&self.socket("tpm")) {
+            add(name, value);
+        }
+        if board.offers_config {
+            add("-fw_cfg", format!("name=opt/podium/config,file={}", options.config.display()));
+        }
+        if let Some(name) = self.product_name {
+            add("-smbios", format!("type=1,product={name}"));
+        }
+        if let Some(clock) = self.hardware_clock() {
+            add("-rtc", format!("base={clock}"));
+        }
+        match options.firmware {
+            Firmware::Direct => {
+                add("-kernel", self.image.kernel().display().to_string());
+                add("-initrd", self.image.initramfs().display().to_string());
+                let line = self.image.command_line();
+                add(
+                    "-append",
+                    format!("{line} {}", options.extra_command_line).trim_end().to_owned(),
+                );
+            }
+            Firmware::Uefi => {
+                let variables = self.folder.join(UEFI_VARIABLES);
+                add(
+                    "-drive",
+                    format!("if=pflash,format=raw,unit=0,readonly=on,file={}", board.firmware()),
+                );
+                add("-drive", format!("if=pflash,format=raw,unit=1,file={}", variables.display()));
+            }
+        }
+        all.extend(["-nodefaults", "-no-user-config"].map(OsString::from));
+        all.extend(options.accelerator.arguments().iter().map(OsString::from));
+        all
+    }
+}

@@ -1,0 +1,37 @@
+//! Offline access to the boot slots on a machine's disk.
+
+use std::io::Write as _;
+
+use anyhow::ensure;
+use podium_image::disk::ESP_START;
+use podium_init::os_image::OsVersion;
+use podium_init::slots::{Partition, Rename, Tries};
+
+use super::Vm;
+
+impl Vm {
+    /// Has the machine, which is off, try an image when it is switched on.
+    ///
+    /// # Errors
+    /// It is on, or its disk does not take the image.
+    pub fn put(&mut self, version: OsVersion, image: &[u8], tries: Tries) -> anyhow::Result<()> {
+        let mut file = tempfile::tempfile()?;
+        file.write_all(image)?;
+        let mut partition = self.slots()?;
+        partition.stage(version, &file)?;
+        Ok(partition.rename(&[Rename { version, tries: Some(tries) }])?)
+    }
+
+    /// Makes a version of the machine, which is off, one to fall back to, as if it had served.
+    ///
+    /// # Errors
+    /// It is on, or its disk has no such version.
+    pub fn bless(&mut self, version: OsVersion) -> anyhow::Result<()> {
+        Ok(self.slots()?.rename(&[Rename { version, tries: None }])?)
+    }
+
+    fn slots(&mut self) -> anyhow::Result<Partition> {
+        ensure!(!self.is_on(), "{} is on", self.name());
+        Ok(Partition::open_inside(&self.disk(), ESP_START)?)
+    }
+}

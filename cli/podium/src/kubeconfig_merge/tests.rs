@@ -1,0 +1,160 @@
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+use super::*;
+
+const THEIRS: &str = "\
+apiVersion: v1
+kind: Config
+current-context: work
+preferences: {colors: true}
+unknown: [1, 'yes', '0123']
+clusters:
+- {name: work, cluster: {server: 'https://work.example', certificate-authority: ca.pem}}
+contexts:
+- {name: work, context: {cluster: work, user: admin}}
+users:
+- {name: admin, user: {exec: {command: login, args: ['--port', '8000']}}}
+";
+
+fn demo(server: &str, authority: &str) -> Context {
+    Context {
+        name: "demo".to_owned(),
+        cluster: json!({"server": server, AUTHORITY: kubeconfig::data(authority)}),
+        user: kubeconfig::user("certificate", &"key ".repeat(100)),
+        namespace: None,
+    }
+}
+
+fn content(file: &Path) -> Value {
+    parse(&fs::read_to_string(file).expect("a file")).expect("a kubeconfig")
+}
+
+fn mode(file: &Path) -> u32 {
+    fs::metadata(file).expect("a file").mode() & 0o777
+}
+
+#[test]
+fn all_else_stays_with_the_files_mode_and_the_link_to_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (real, link) = (folder.path().join("real"), folder.path().join("config"));
+    fs::write(&real, THEIRS).expect("written");
+    fs::set_permissions(&real, fs::Permissions::from_mode(0o400)).expect("set");
+    symlink("real", &link).expect("linked");
+    let context = demo("https://10.0.2.11:6443", "one");
+    for _ in 0..2 {
+        add(&link, &context, None).expect("merged");
+    }
+    assert_eq!(kubeconfig::read(std::slice::from_ref(&link), None).expect("read"), context);
+    assert_eq!(content(&real)["users"].as_array().map(Vec::len), Some(2));
+    assert!(!fs::read_to_string(&real).expect("a file").starts_with('{'), "YAML stays YAML");
+    assert!(remove(&link, "demo").expect("removed"));
+    assert!(!remove(&link, "demo").expect("not there"));
+    let mut expected = parse(THEIRS).expect("a kubeconfig");
+    expected["current-context"] = json!("");
+    assert_eq!(content(&real), expected);
+    assert!(link.is_symlink());
+    assert_eq!(mode(&real), 0o400);
+    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 2, "nothing is left over");
+}
+
+#[test]
+fn the_context_has_the_clusters_name_unless_another_has_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("config");
+    fs::write(&file, THEIRS).expect("written");
+    let context = demo("https://10.0.2.11:6443", "one");
+    assert_eq!(add(&file, &context, None).expect("merged"), "demo");
+    let work = Context { name: "work".to_owned(), ..context };
+    assert_eq!(add(&file, &work, None).expect("merged"), "podium-work");
+    remove(&file, "work").expect("removed");
+    assert_eq!(content(&file)["contexts"][0], parse(THEIRS).expect("a kubeconfig")["contexts"][0]);
+}
+
+#[test]
+fn a_new_file_is_its_owners_alone() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join(".kube/config");
+    add(&file, &demo("https://10.0.2.11:6443", "one"), None).expect("merged");
+    assert_eq!((mode(&folder.path().join(".kube")), mode(&file)), (0o700, 0o600));
+}
+
+#[test]
+fn neither_another_cluster_nor_a_file_that_is_not_understood_is_written_over() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("config");
+    add(&file, &demo("https://10.0.2.11:6443", "one"), None).expect("merged");
+    for text in [fs::read_to_string(&file).expect("a file"), "clusters: [".to_owned()] {
+        fs::write(&file, &text).expect("written");
+        assert!(add(&file, &demo("https://10.0.2.11:6443", "two"), None).is_err());
+        assert_eq!(fs::read_to_string(&file).expect("a file"), text);
+    }
+}
+
+#[test]
+fn a_cluster_behind_a_tunnel_is_not_taken_for_a_rig() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("config");
+    add(&file, &demo("https://127.0.0.1:6443", "one"), None).expect("merged");
+    assert!(add(&file, &demo("https://127.0.0.1:9", "two"), None).is_err());
+}
+
+#[test]
+fn writers_at_once_lose_nothing() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = &folder.path().join("config");
+    std::thread::scope(|scope| {
+        for name in ["a", "b", "c"] {
+            let context = Context { name: name.to_owned(), ..demo("https://10.0.2.11", name) };
+            scope.spawn(move || add(file, &context, None).expect("merged"));
+        }
+    });
+    assert_eq!(content(file)["clusters"].as_array().map(Vec::len), Some(3));
+}
+
+#[test]
+fn a_rig_keeps_its_entry_true_and_takes_only_its_own_away() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let rig = Layout::new(folder.path(), "demo").expect("a layout");
+    fs::create_dir_all(rig.cluster()).expect("made");
+    let boot = |port: u16| {
+        let context = demo(&format!("https://127.0.0.1:{port}"), "one");
+        fs::write(rig.kubeconfig(), context.document("demo", "admin").to_string())
+            .expect("written");
+        context
+    };
+    let (ours, taken) = (folder.path().join("ours"), folder.path().join("taken"));
+    for file in [&ours, &taken] {
+        add(file, &boot(1), Some(&rig)).expect("merged");
+    }
+    add(&taken, &demo("https://127.0.0.1:9", "another rig's"), None).expect("replaced");
+    let others = content(&taken);
+    let choose = |config: &mut Value| {
+        config["contexts"][0]["context"]["namespace"] = json!("shop");
+        Ok(())
+    };
+    edit(&ours, choose).expect("chosen");
+    let expected = Context { namespace: Some("shop".to_owned()), ..as_rig(&boot(2)) };
+    renew(&rig).expect("renewed");
+    assert_eq!(kubeconfig::read(std::slice::from_ref(&ours), None).expect("read"), expected);
+    assert_eq!(forget(&rig).expect("forgotten"), std::slice::from_ref(&ours));
+    assert_eq!(content(&ours)["users"], json!([]));
+    assert_eq!(content(&taken), others);
+}
+
+#[test]
+fn another_authority_and_key_go_where_the_old_are_and_nowhere_else() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let files = ["config", "missing"].map(|name| folder.path().join(name));
+    let old = demo("https://10.0.2.11:6443", "one");
+    let other = Context { name: "other".to_owned(), ..demo("https://10.0.3.11:6443", "two") };
+    for context in [&old, &other] {
+        add(&files[0], context, None).expect("merged");
+    }
+    let both = demo("https://10.0.2.11:6443", "three-----END CERTIFICATE-----\none");
+    let new = Context { user: kubeconfig::user("another", "key"), ..both };
+    assert_eq!(follow(&files, &old, &new).expect("renewed"), files[..1]);
+    assert!(follow(&files, &new, &new).expect("nothing to do").is_empty());
+    let read = |name| kubeconfig::read(&files, Some(name)).expect("read");
+    assert_eq!((read("demo"), read("other")), (new, other));
+    add(&files[0], &old, None).expect("it is known as the same cluster");
+}

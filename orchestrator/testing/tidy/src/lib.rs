@@ -1,0 +1,36 @@
+//! Repository checks: crate layering, source file conventions, documentation and script linters.
+//!
+//! The checks are the tests of this crate. The library lists files and parses Markdown, also for the tests of other crates.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+
+pub mod markdown;
+pub mod steps;
+
+/// The root directory of the repository.
+#[must_use]
+pub fn project() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
+}
+
+/// The sorted paths, relative to [`project`], that match a Git pathspec. Ignored files and `third_party/` are excluded.
+///
+/// # Errors
+/// `git ls-files` fails.
+pub fn files(pathspec: &str) -> anyhow::Result<Vec<PathBuf>> {
+    let output = Command::new("git")
+        .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
+        .args([pathspec, ":!third_party"])
+        .current_dir(project())
+        .output()
+        .context("run git ls-files")?;
+    ensure!(output.status.success(), "git ls-files: {}", String::from_utf8_lossy(&output.stderr));
+    let mut paths: Vec<_> =
+        str::from_utf8(&output.stdout)?.split('\0').map(PathBuf::from).collect();
+    paths.retain(|path| project().join(path).is_file());
+    paths.sort();
+    Ok(paths)
+}

@@ -1,0 +1,117 @@
+//! What can be shown of the pages without a machine. That their `podium` is the real one's: `cli/podium/src/pages.rs`; that their commands do
+//! what they say: `podium-e2e docs`.
+
+use std::path::{Path, PathBuf};
+
+use podium_tidy::markdown::{self, Page, TASKS};
+use podium_tidy::project;
+use podium_tidy::steps::{self, Step};
+
+/// What a block that is run may begin a command with: every machine that runs the campaign has it.
+const PROGRAMS: [&str; 8] = ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar"];
+
+/// The file that a link of `page` leads to, if there is one; and the heading that it names.
+fn target<'a>(page: &Page, link: &'a str) -> (Option<PathBuf>, Option<&'a str>) {
+    let (file, anchor) = link.split_once('#').map_or((link, None), |(file, it)| (file, Some(it)));
+    let own = project().join(&page.path);
+    let path = if file.is_empty() { own } else { own.with_file_name("").join(file) };
+    (path.canonicalize().ok(), anchor)
+}
+
+fn leads_somewhere(page: &Page, link: &str, all: &[Page]) -> bool {
+    match target(page, link) {
+        (None, _) => link.contains("://") || link.starts_with("mailto:"),
+        (Some(_), None) => true,
+        (file, Some(anchor)) => all
+            .iter()
+            .any(|it| it.anchors.iter().any(|has| has == anchor) && target(it, "").0 == file),
+    }
+}
+
+#[test]
+fn every_link_leads_somewhere() {
+    let all = markdown::all().expect("the pages");
+    let mut wrong = Vec::new();
+    for page in &all {
+        let dead = page.links.iter().filter(|link| !leads_somewhere(page, link, &all));
+        wrong.extend(dead.map(|link| format!("{}: {link}", page.path.display())));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let page = Page::read(Path::new("docs/a.md"), "[1](rig.md#uefi) [2](rig.md#bios) ![3](b.png)");
+    let found: Vec<_> = page.links.iter().map(|it| leads_somewhere(&page, it, &all)).collect();
+    assert_eq!(found, [true, false, false]);
+}
+
+#[test]
+fn every_page_is_in_the_index() {
+    let all = markdown::all().expect("the pages");
+    let index = all.iter().find(|it| it.path == Path::new("docs/README.md")).expect("the index");
+    let named: Vec<_> = index.links.iter().map(|link| target(index, link).0).collect();
+    let paths = all.iter().filter(|it| !named.contains(&target(it, "").0)).map(|it| &it.path);
+    let missing: Vec<_> = paths
+        .filter(|it| it.starts_with("docs") && !it.starts_with("docs/decisions"))
+        .filter(|it| **it != index.path)
+        .collect();
+    assert!(missing.is_empty(), "docs/README.md does not lead to {missing:?}");
+}
+
+#[test]
+fn every_block_of_a_task_is_run_or_says_why_not() {
+    let all = markdown::all().expect("the pages");
+    let (mut run, mut wrong) = (0, Vec::new());
+    for page in all.iter().filter(|page| page.path.starts_with(TASKS)) {
+        let name = page.path.display();
+        for block in &page.blocks {
+            match block.language.as_str() {
+                "yaml" | "text" | "dockerfile" => continue,
+                "powershell" if steps::why_not_run(&block.text).is_some() => continue,
+                "sh" => {}
+                other => wrong.push(format!("{name}: a block of {other:?}; commands are `sh`")),
+            }
+            let steps = steps::of(&block.text).unwrap_or_else(|error| panic!("{name}: {error}"));
+            for step in steps.iter().filter(|_| steps::why_not_run(&block.text).is_none()) {
+                run += 1;
+                if !PROGRAMS.contains(&step.command.split(' ').next().unwrap_or_default()) {
+                    wrong.push(format!("{name}: nobody can run {:?}", step.command));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(run > 0, "no page has a command");
+}
+
+/// `a/{b,c}.rs` is `a/b.rs` and `a/c.rs`.
+fn expanded(path: &str) -> Vec<String> {
+    let parts = path.split_once('{').and_then(|(start, it)| Some((start, it.split_once('}')?)));
+    let Some((start, (words, end))) = parts else { return vec![path.to_owned()] };
+    words.split(',').flat_map(|word| expanded(&format!("{start}{word}{end}"))).collect()
+}
+
+#[test]
+fn the_map_names_no_file_that_is_gone() {
+    let all = markdown::all().expect("the pages");
+    let map = all.iter().find(|it| it.path == Path::new("ARCHITECTURE.md")).expect("the map");
+    let is_from_the_top = |span: &&String| {
+        let top = span.split_once('/').map(|(top, _)| top).filter(|top| !top.is_empty());
+        top.is_some_and(|top| project().join(top).is_dir()) && !span.contains(['<', '*', ' '])
+    };
+    let named: Vec<_> =
+        map.spans.iter().filter(is_from_the_top).flat_map(|it| expanded(it)).collect();
+    let is_there = |path: &str| project().join(path).exists();
+    let gone: Vec<_> =
+        named.iter().filter(|it| !is_there(it) && !is_there(&format!("{it}.rs"))).collect();
+    assert!(gone.is_empty(), "{gone:#?}");
+    assert!(named.len() > 100, "the map names its files in another way");
+}
+
+#[test]
+fn a_promise_is_a_whole_line() {
+    let keeps = |promise: &str, printed| {
+        Step { prints: vec![promise.to_owned()], ..Step::default() }.judge(true, printed).is_ok()
+    };
+    assert!(keeps("web-… 1/1 Running …", "NAME READY\nweb-é1   1/1   Running   0\n"));
+    assert!(keeps("…a…", "a"));
+    assert!(!keeps("no", "not found"));
+    assert!(!keeps("n3 Ready …", "n3 NotReady 2m\nn2 Ready 2m"));
+}

@@ -1,0 +1,5 @@
+//! Repository checks.
+
+mod architecture;
+mod dependencies;
+mod docs;

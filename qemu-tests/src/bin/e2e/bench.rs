@@ -1,0 +1,134 @@
+//! The figures of docs/benchmarks.md, measured again: `make bench`.
+//!
+//! Each part boots or starts what it needs, takes medians of five or more, and gives its tables; the page keeps its prose, and
+//! what stands between a part's two marks is replaced. Goals stand beside what they judge, so that a miss is seen here first.
+//!
+//! Elsewhere: how a cluster is made (the rig), and what the figures mean (the page).
+
+mod api;
+mod boot;
+mod bootstrap;
+mod containers;
+mod custom_resources;
+mod dns;
+mod etcd;
+mod etcd_failover;
+mod failover;
+mod gateway;
+mod memory;
+mod roles;
+mod single_node;
+mod sizes;
+mod statistics;
+mod store;
+mod throughput;
+mod upgrade;
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::Context as _;
+use podium_local_cluster::accelerator::Accelerator;
+use podium_local_cluster::boot::OsImage;
+use podium_local_cluster::layout::Layout;
+use podium_local_cluster::{Cluster, ClusterOptions};
+use podium_qemu_tests::docs;
+
+type Part = fn(&mut Bench) -> anyhow::Result<String>;
+
+/// In the order of the page.
+const PARTS: [(&str, Part); 14] = [
+    ("sizes", sizes::measure),
+    ("boot", boot::measure),
+    ("guest", single_node::measure),
+    ("containers", containers::measure),
+    ("store", store::measure),
+    ("api", api::measure),
+    ("custom", custom_resources::measure),
+    ("forming", bootstrap::measure),
+    ("roles", roles::measure),
+    ("losses", failover::measure),
+    ("throughput", throughput::measure),
+    ("names", dns::measure),
+    ("gateway", gateway::measure),
+    ("upgrade", upgrade::measure),
+];
+
+/// Measures Podium's figures.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// The image's folder.
+    #[arg(long, default_value = ".podium/image")]
+    image: PathBuf,
+    /// The folder with the programs that the image holds, and this one's examples.
+    #[arg(long)]
+    programs: PathBuf,
+    /// The API's example `serve` as an earlier commit builds it, to be measured in turns with this one's.
+    #[arg(long)]
+    earlier_api: Option<PathBuf>,
+    /// The page to write the tables into.
+    #[arg(long)]
+    page: Option<PathBuf>,
+    /// Only these parts; all if left out.
+    #[arg(long, value_delimiter = ',', value_parser = PARTS.map(|(name, _)| name))]
+    only: Vec<String>,
+}
+
+/// What the parts share.
+struct Bench {
+    image: OsImage,
+    /// Its folder.
+    image_folder: PathBuf,
+    programs: PathBuf,
+    earlier_api: Option<PathBuf>,
+    cluster: Cluster,
+    accelerator: Accelerator,
+    /// The rig's downloads.
+    cache: PathBuf,
+    /// On the disk that is measured.
+    folder: PathBuf,
+}
+
+impl Bench {
+    /// Options of a cluster of its own, on blank disks.
+    fn options(&self, name: &str, machines: u16) -> anyhow::Result<ClusterOptions> {
+        let layout = Layout::new(Path::new(".podium"), name)?;
+        let _ = std::fs::remove_dir_all(layout.cluster());
+        let options = ClusterOptions::new(layout, self.image_folder.clone());
+        Ok(ClusterOptions { machines, accelerator: Some(self.accelerator), ..options })
+    }
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let layout = Layout::new(Path::new(".podium"), "bench")?;
+    let _ = std::fs::remove_dir_all(layout.cluster());
+    let options = ClusterOptions::new(layout.clone(), arguments.image.clone());
+    let cluster = Cluster::prepare(&options)?;
+    let mut bench = Bench {
+        image: OsImage::open(&arguments.image)?,
+        image_folder: arguments.image,
+        programs: arguments.programs,
+        earlier_api: arguments.earlier_api,
+        accelerator: cluster.accelerator().0,
+        cluster,
+        cache: layout.cache(),
+        folder: layout.cluster(),
+    };
+    let put = |name: &str, text: &str| -> anyhow::Result<()> {
+        println!("{text}");
+        arguments.page.as_deref().map_or(Ok(()), |page| docs::fill(page, name, text))
+    };
+    put("host", &statistics::host(&bench)?)?;
+    for (name, part) in PARTS {
+        if !arguments.only.is_empty() && !arguments.only.iter().any(|only| only == name) {
+            continue;
+        }
+        let (began, load) = (Instant::now(), statistics::load_average());
+        let tables =
+            part(&mut bench).with_context(|| format!("{name}\n{}", bench.cluster.consoles()))?;
+        let took = began.elapsed().as_secs();
+        let text = format!("{tables}\nThe host's load was {load} before; it took {took} s.\n");
+        put(name, &text)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,158 @@
+//! Requests a second to the API alone (`orchestrator/api/server/examples/serve`): one member on this machine's disk, TLS with a client
+//! certificate, ConfigMaps of half a kilobyte as JSON, and clients that each have a connection and wait for each answer.
+
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_client::https::Https;
+use podium_local_cluster::process::Child;
+use serde_json::{Value, json};
+
+use super::Bench;
+use super::statistics::{Table, median, quantile, spread};
+
+const ROUNDS: usize = 5;
+/// Nearly as many connections as administrators may have.
+const WATCHERS: usize = 180;
+const CHANGES: usize = 100;
+/// No answer is waited for longer.
+const LIMIT: Duration = Duration::from_secs(30);
+/// Where the many are made, and where the five hundred are that are listed.
+pub(crate) const MANY: &str = "/api/v1/namespaces/default/configmaps";
+const LISTED: &str = "/api/v1/namespaces/kube-public/configmaps";
+
+/// What [`round`] gives, and with how many digits it is told.
+const ROWS: [(&str, usize); 7] = [
+    ("creates a second, 1 client", 0),
+    ("creates a second, 32 clients", 0),
+    ("gets a second, 32 clients", 0),
+    ("lists of 500 a second, 4 clients", 0),
+    ("milliseconds until one of 180 watchers sees a change, p50", 1),
+    ("p99", 1),
+    ("resident MiB with 25,000 objects", 0),
+];
+
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+    let folder = bench.folder.join("api");
+    let (mut now, mut earlier) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        now.push(round(&bench.programs.join("examples/serve"), &folder)?);
+        earlier.extend(bench.earlier_api.as_ref().map(|it| round(it, &folder)).transpose()?);
+    }
+    let columns = ["", "now", "earlier", "ratio of the medians"];
+    let shown = if earlier.is_empty() { 2 } else { columns.len() };
+    let mut table = Table::new("API: least / **median** / most of five rounds", &columns[..shown]);
+    for (row, (words, digits)) in ROWS.into_iter().enumerate() {
+        let [now, earlier] =
+            [&now, &earlier].map(|rounds| rounds.iter().map(|it| it[row]).collect::<Vec<_>>());
+        let ratio = format!("{:.2}", median(&now) / median(&earlier));
+        table.row(
+            &[words.to_owned(), spread(&now, digits), spread(&earlier, digits), ratio][..shown],
+        );
+    }
+    Ok(table.finish())
+}
+
+/// Of a new server. Counts are fixed and not times, so that every server has as many objects in the end.
+fn round(program: &Path, folder: &Path) -> anyhow::Result<[f64; ROWS.len()]> {
+    let (server, api) = start(program, folder)?;
+    let create = |path: &'static str, prefix: &'static str| {
+        move |number| ("POST", path.to_owned(), config_map(&format!("{prefix}-{number}")))
+    };
+    rate(&api, 4, 500, create(LISTED, "listed"))?;
+    let alone = rate(&api, 1, 2_000, create(MANY, "alone"))?;
+    let together = rate(&api, 32, 22_400, create(MANY, "together"))?;
+    let gets = rate(&api, 32, 22_400, |at| ("GET", format!("{MANY}/together-{at}"), Value::Null))?;
+    let lists = rate(&api, 4, 400, |_| ("GET", LISTED.to_owned(), Value::Null))?;
+    let seen = watch(&api)?;
+    Ok([alone, together, gets, lists, median(&seen), quantile(&seen, 0.99), resident(&server)?])
+}
+
+pub(crate) fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Https)> {
+    let _ = std::fs::remove_dir_all(folder);
+    let mut command = Command::new(program);
+    command.arg("0").arg(folder).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut server = Child::spawn(command).with_context(|| program.display().to_string())?;
+    // Its first line says that it has written the file.
+    BufReader::new(server.take_stdout().context("it is piped")?).read_line(&mut String::new())?;
+    let config = std::fs::read_to_string(folder.join("kubeconfig"))?;
+    let behind = |words: &str| {
+        let rest = config.split_once(words).map(|(_, rest)| rest);
+        rest.and_then(|rest| rest.split([',', '}', '"']).next()).context(words.to_owned())
+    };
+    let pem = |name: &str| {
+        anyhow::Ok(String::from_utf8(STANDARD.decode(behind(&format!("{name}-data: "))?)?)?)
+    };
+    let (authority, certificate) = (pem("certificate-authority")?, pem("client-certificate")?);
+    let address = behind("https://")?.parse()?;
+    let api =
+        Https::with_client(address, "127.0.0.1", &authority, &certificate, &pem("client-key")?)?;
+    Ok((server, api))
+}
+
+pub(crate) fn config_map(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"text": "x".repeat(500)}})
+}
+
+/// Answers a second, when so many clients share so many requests: method, path and body by its number.
+pub(crate) fn rate(
+    api: &Https,
+    clients: usize,
+    requests: usize,
+    request: impl Fn(usize) -> (&'static str, String, Value) + Copy + Send,
+) -> anyhow::Result<f64> {
+    let sessions =
+        (0..clients).map(|_| api.session_within(LIMIT)).collect::<Result<Vec<_>, _>>()?;
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let mut running = Vec::new();
+        for (client, mut session) in sessions.into_iter().enumerate() {
+            running.push(scope.spawn(move || {
+                for (method, path, body) in (client..requests).step_by(clients).map(request) {
+                    let answer = session.request(method, &path, &body)?;
+                    ensure!(answer.status < 300, "{}", String::from_utf8_lossy(&answer.body));
+                }
+                Ok(())
+            }));
+        }
+        running.into_iter().try_for_each(|it| it.join().ok().context("a client has panicked")?)
+    })?;
+    Ok(requests as f64 / began.elapsed().as_secs_f64())
+}
+
+/// Milliseconds from each write's beginning until each watcher has it.
+fn watch(api: &Https) -> anyhow::Result<Vec<f64>> {
+    let list = api.get(LISTED)?.json()?;
+    let from = list["metadata"]["resourceVersion"].as_str().context("a list has a revision")?;
+    let path = format!("{LISTED}?watch=1&resourceVersion={from}");
+    let (tell, told) = mpsc::channel();
+    for _ in 0..WATCHERS {
+        let mut events = api.session_within(LIMIT)?.watch(&path)?.ok().context("no watch")?;
+        let tell = tell.clone();
+        // It ends with the server.
+        std::thread::spawn(move || {
+            while matches!(events.next_line(), Ok(Some(_))) && tell.send(Instant::now()).is_ok() {}
+        });
+    }
+    let (mut writer, mut delays) = (api.session_within(LIMIT)?, Vec::new());
+    for change in 0..CHANGES {
+        let began = Instant::now();
+        writer.request("POST", LISTED, &config_map(&format!("watched-{change}")))?.json()?;
+        for _ in 0..WATCHERS {
+            delays.push((told.recv_timeout(LIMIT)? - began).as_secs_f64() * 1e3);
+        }
+    }
+    Ok(delays)
+}
+
+pub(crate) fn resident(server: &Child) -> anyhow::Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", server.id()))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix(" kB"));
+    Ok(line.context("no VmRSS")?.trim().parse::<f64>()? / 1024.0)
+}

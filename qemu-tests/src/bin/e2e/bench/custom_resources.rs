@@ -1,0 +1,94 @@
+//! What custom kinds cost the API alone, beside a built-in one in the same server: objects of half a kilobyte, and definitions as large
+//! as those of the well-known operators.
+
+use podium_client::https::Https;
+use serde_json::{Map, Value, json};
+
+use super::Bench;
+use super::api::{MANY, config_map, rate, resident, start};
+use super::statistics::{Table, median, spread};
+
+const ROUNDS: usize = 5;
+const CLIENTS: usize = 32;
+const OBJECTS: usize = 6_400;
+const DEFINITIONS: usize = 50;
+/// With their descriptions, about 200 kB.
+const FIELDS: usize = 600;
+
+/// What [`round`] gives, and whether it is compared with the first.
+const ROWS: [(&str, bool); 5] = [
+    ("ConfigMaps made a second, 32 clients", true),
+    ("custom objects", true),
+    ("custom objects with a CEL rule", true),
+    ("resident kB for each definition of two fields that is in use", false),
+    ("for each of 600 fields and 200 kB", false),
+];
+
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+    let rounds = (0..ROUNDS).map(|_| round(bench)).collect::<Result<Vec<_>, _>>()?;
+    let figures = |row: usize| rounds.iter().map(|it| it[row]).collect::<Vec<_>>();
+    let title = "Custom kinds: least / **median** / most of five rounds";
+    let mut table = Table::new(title, &["", "", "against ConfigMaps"]);
+    for (row, (words, is_compared)) in ROWS.into_iter().enumerate() {
+        let ratio = median(&figures(row)) / median(&figures(0));
+        let ratio = if is_compared { format!("{ratio:.2}") } else { String::new() };
+        table.row(&[words.to_owned(), spread(&figures(row), 0), ratio]);
+    }
+    Ok(table.finish())
+}
+
+fn round(bench: &Bench) -> anyhow::Result<[f64; ROWS.len()]> {
+    let (server, api) =
+        start(&bench.programs.join("examples/serve"), &bench.folder.join("custom"))?;
+    let kilobytes_each = |name: &str, fields: usize| {
+        // The first pays for what all share.
+        use_kind(&api, name, fields, None, 1)?;
+        let before = resident(&server)?;
+        (0..DEFINITIONS)
+            .try_for_each(|at| use_kind(&api, &format!("{name}{at}"), fields, None, 1).map(drop))?;
+        anyhow::Ok((resident(&server)? - before) * 1024.0 * 1.024 / DEFINITIONS as f64)
+    };
+    let (small, large) = (kilobytes_each("small", 0)?, kilobytes_each("large", FIELDS)?);
+    let built_in = rate(&api, CLIENTS, OBJECTS, |at| {
+        ("POST", MANY.to_owned(), config_map(&format!("c{at}")))
+    })?;
+    let plain = use_kind(&api, "plain", 0, None, OBJECTS)?;
+    let ruled = use_kind(&api, "ruled", 0, Some("self.size <= size(self.text)"), OBJECTS)?;
+    Ok([built_in, plain, ruled, small, large])
+}
+
+/// Defines a kind in a group of its own, with so many fields more than are used, and makes objects of it; gives how many a second.
+fn use_kind(
+    api: &Https,
+    name: &str,
+    fields: usize,
+    rule: Option<&str>,
+    objects: usize,
+) -> anyhow::Result<f64> {
+    let described = json!({"type": "string", "description": "words ".repeat(48)});
+    let mut properties: Map<_, _> =
+        (0..fields).map(|at| (format!("field{at}"), described.clone())).collect();
+    properties.insert("size".to_owned(), json!({"type": "integer", "minimum": 0, "default": 1}));
+    properties.insert("text".to_owned(), json!({"type": "string", "maxLength": 1000}));
+    let rules: Vec<Value> = rule.iter().map(|rule| json!({"rule": rule})).collect();
+    let spec =
+        json!({"type": "object", "properties": properties, "x-kubernetes-validations": rules});
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
+    let definition = json!({
+        "metadata": {"name": format!("gadgets.{name}.example.org")},
+        "spec": {
+            "group": format!("{name}.example.org"), "scope": "Namespaced", "names": {"plural": "gadgets", "kind": "Gadget"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+        },
+    });
+    let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    rate(api, 1, 1, |_| ("POST", definitions.to_owned(), definition.clone()))?;
+    let path = format!("/apis/{name}.example.org/v1/namespaces/default/gadgets");
+    rate(api, CLIENTS.min(objects), objects, |at| {
+        (
+            "POST",
+            path.clone(),
+            json!({"metadata": {"name": format!("g{at}")}, "spec": {"text": "x".repeat(500)}}),
+        )
+    })
+}

@@ -1,0 +1,147 @@
+//! The name server beside knot and unbound: the same names, on one processor, asked by dnsperf from another over the loopback.
+
+use std::fmt::Write as _;
+use std::fs::File;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use podium_local_cluster::debian;
+use podium_local_cluster::process::Child;
+
+use super::Bench;
+use super::statistics::{Table, median, processor_seconds, spread};
+
+/// Unpacked, for installed they would serve on this machine for good; with the libraries that not every machine has.
+const PACKAGES: &str = "knot libbpf1 libcap-ng0 libdnssec9 libknot13 liblmdb0 liburcu8 libxdp1 libzscanner4 \
+    unbound libevent-2.1-7 libexpat1 libnghttp2-14 libprotobuf-c1 libpython3.11";
+const ROUNDS: usize = 5;
+const ROUND_SECONDS: &str = "3";
+/// As a share of unbound's.
+const GOAL: f64 = 0.8;
+/// Podium's, knot's and unbound's.
+const PORTS: [u16; 3] = [25_353, 25_354, 25_355];
+const AUTHORITY: &str =
+    "cluster.local. 5 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5";
+
+/// Questions: what they are called, their file, and which share of them is for names that are not there.
+const LOADS: [(&str, &str, f64); 2] = [("hits", "hits", 0.0), ("search lists", "searches", 0.75)];
+
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+    let tree = debian::unpack(&bench.cache, "name-servers", &Vec::from_iter(PACKAGES.split(' ')))?;
+    let tree = tree.canonicalize()?;
+    let mut table = Table::new(
+        "Names: thousands of answers for each second of the server's processor, least / **median** / most of five rounds",
+        &["Services", "questions", "Podium", "knot", "unbound", "Podium to unbound"],
+    );
+    for services in [1000, 10_000] {
+        let folder = tempfile::tempdir()?;
+        write_files(folder.path(), services)?;
+        let servers = start(&bench.programs, &tree, folder.path())?;
+        for (load, file, absent) in LOADS {
+            let mut rates: [Vec<f64>; 3] = Default::default();
+            for _ in 0..ROUNDS {
+                for ((server, port), rates) in servers.iter().zip(PORTS).zip(&mut rates) {
+                    rates.push(round(server, port, &folder.path().join(file), absent)? / 1000.0);
+                }
+            }
+            let share = median(&rates[0]) / median(&rates[2]);
+            let verdict = if share >= GOAL { "met" } else { "**missed**" };
+            let mut cells = vec![services.to_string(), load.to_owned()];
+            cells.extend(rates.iter().map(|rates| spread(rates, 0)));
+            cells.push(format!("{share:.2}; goal {GOAL}: {verdict}"));
+            table.row(&cells);
+        }
+    }
+    Ok(table.finish())
+}
+
+/// What the servers know, and what they are asked.
+fn write_files(folder: &Path, services: u32) -> anyhow::Result<()> {
+    let [mut ours, mut hits, mut searches] = [const { String::new() }; 3];
+    let mut records = vec![AUTHORITY.to_owned(), "cluster.local. 5 IN NS ns.invalid.".to_owned()];
+    for number in 0..services {
+        let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 96, 1, 0).to_bits() + number);
+        let (service, namespace) = (format!("service-{number}"), format!("team-{}", number % 100));
+        let name = format!("{service}.{namespace}.svc.cluster.local.");
+        writeln!(ours, "{service} {namespace} {address}")?;
+        records.push(format!("{name} 5 IN A {address}"));
+        records.push(format!("_web._tcp.{name} 5 IN SRV 0 100 80 {name}"));
+        writeln!(hits, "{name} A")?;
+        for end in ["team-0.svc.cluster.local.", "svc.cluster.local.", "cluster.local.", ""] {
+            writeln!(searches, "{name}{end} A\n{name}{end} AAAA")?;
+        }
+    }
+    let (at, [_, knot_port, unbound_port]) = (folder.display(), PORTS);
+    let knot = format!(
+        "server:\n  listen: 127.0.0.1@{knot_port}\n  rundir: {at}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
+         log:\n  - target: stderr\n    any: error\ndatabase:\n  storage: {at}\nzone:\n  - domain: cluster.local\n    file: {at}/zone\n"
+    );
+    let mut unbound = format!(
+        "server:\ninterface: 127.0.0.1@{unbound_port}\nnum-threads: 1\nusername: \"\"\nchroot: \"\"\ndirectory: \"{at}\"\npidfile: \"\"\n\
+         use-syslog: no\nverbosity: 0\nmodule-config: \"iterator\"\nlocal-zone: \"cluster.local.\" static\n"
+    );
+    records.iter().try_for_each(|record| writeln!(unbound, "local-data: \"{record}\""))?;
+    let zone = records.join("\n") + "\n";
+    let names = ["services", "hits", "searches", "zone", "knot.conf", "unbound.conf"];
+    for (name, text) in names.into_iter().zip([ours, hits, searches, zone, knot, unbound]) {
+        std::fs::write(folder.join(name), text)?;
+    }
+    Ok(())
+}
+
+/// In the order of [`PORTS`], all on the first processor.
+fn start(programs: &Path, tree: &Path, folder: &Path) -> anyhow::Result<Vec<Child>> {
+    let libraries = ["lib", "usr/lib"].map(|it| tree.join(it).join("x86_64-linux-gnu"));
+    let libraries = std::env::join_paths(libraries)?;
+    let pinned = |program: PathBuf| {
+        let mut command = Command::new("taskset");
+        command.args(["--cpu-list", "0"]).arg(program).env("LD_LIBRARY_PATH", &libraries);
+        command
+    };
+    let mut ours = pinned(programs.join("examples/serve_names"));
+    ours.arg(format!("127.0.0.1:{}", PORTS[0])).stdin(File::open(folder.join("services"))?);
+    let mut knot = pinned(tree.join("usr/sbin/knotd"));
+    knot.arg("-c").arg(folder.join("knot.conf"));
+    let mut unbound = pinned(tree.join("usr/sbin/unbound"));
+    unbound.args(["-d", "-c"]).arg(folder.join("unbound.conf"));
+    let servers = [ours, knot, unbound].into_iter().map(Child::spawn).collect::<Result<_, _>>()?;
+    PORTS.into_iter().try_for_each(wait_for_zone)?;
+    Ok(servers)
+}
+
+fn wait_for_zone(port: u16) -> anyhow::Result<()> {
+    const QUESTION: &[u8] =
+        b"\0\x07\0\0\0\x01\0\0\0\0\0\0\x09service-0\x06team-0\x03svc\x07cluster\x05local\0\0\x01\0\x01";
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    socket.set_read_timeout(Some(Duration::from_millis(100)))?;
+    let (began, mut answer) = (Instant::now(), [0; 512]);
+    while began.elapsed() < Duration::from_secs(30) {
+        socket.send_to(QUESTION, (Ipv4Addr::LOCALHOST, port))?;
+        if socket.recv(&mut answer).is_ok_and(|length| answer[..length].ends_with(&[10, 96, 1, 0]))
+        {
+            return Ok(());
+        }
+    }
+    bail!("the server at port {port} does not know its names")
+}
+
+/// Answers for each second that the server has taken: dnsperf may be the slower of the two.
+fn round(server: &Child, port: u16, questions: &Path, absent: f64) -> anyhow::Result<f64> {
+    let mut command = Command::new("taskset");
+    command.args(["--cpu-list", "1", "dnsperf", "-s", "127.0.0.1", "-p", &port.to_string()]);
+    command.args(["-l", ROUND_SECONDS, "-q", "100", "-d"]).arg(questions).stdin(Stdio::null());
+    let before = processor_seconds(server.id())?;
+    let said = String::from_utf8(debian::run(command)?)?;
+    let seconds = processor_seconds(server.id())? - before;
+    let count = |label: &str| {
+        said.split_once(label).and_then(|(_, it)| it.split_whitespace().next()?.parse::<f64>().ok())
+    };
+    let answers = count("Queries completed:").with_context(|| said.clone())?;
+    let (found, denied) = (count("NOERROR").unwrap_or(0.0), count("NXDOMAIN").unwrap_or(0.0));
+    let is_right = found + denied >= answers && (denied / answers - absent).abs() < 0.01;
+    ensure!(is_right && seconds > 0.0, "port {port} does not answer as the others:\n{said}");
+    Ok(answers / seconds)
+}

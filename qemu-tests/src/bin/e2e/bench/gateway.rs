@@ -1,0 +1,139 @@
+//! The gateway beside nginx: the same hosts and headers, on one processor, asked by wrk from another, where the backend is too.
+
+use std::net::{Ipv4Addr, TcpStream};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::debian;
+use podium_local_cluster::process::Child;
+
+use super::Bench;
+use super::statistics::{Table, median, processor_seconds, spread};
+
+const ROUNDS: usize = 5;
+const ROUND: &str = "2s";
+const CONNECTIONS: &str = "64";
+const BACKEND: u16 = 25_480;
+/// Podium's and nginx's; with TLS, the next.
+const PORTS: [u16; 2] = [25_482, 25_484];
+/// The scheme, and the file that is asked for with its size.
+const LOADS: [(&str, &str, usize); 3] =
+    [("http", "small", 1 << 10), ("https", "small", 1 << 10), ("http", "large", 100 << 10)];
+
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+    let folder = tempfile::tempdir()?;
+    let [_backend, proxies @ ..] = start(&bench.programs, folder.path())?;
+    let mut table = Table::new(
+        "Gateway: thousands of requests, least / **median** / most of five rounds",
+        &["answer", "proxy", "a second", "for each second of its processor", "p99, ms"],
+    );
+    for (scheme, file, bytes) in LOADS {
+        let mut figures: [[Vec<f64>; 3]; 2] = Default::default();
+        for _ in 0..ROUNDS {
+            for ((proxy, port), figures) in proxies.iter().zip(PORTS).zip(&mut figures) {
+                let port = port + u16::from(scheme == "https");
+                let found = round(proxy, &format!("{scheme}://localhost:{port}/{file}"))?;
+                figures.iter_mut().zip(found).for_each(|(all, one)| all.push(one));
+            }
+        }
+        let share = median(&figures[0][1]) / median(&figures[1][1]);
+        for (name, figures) in
+            [format!("Podium, {share:.2} of nginx"), "nginx".into()].into_iter().zip(figures)
+        {
+            let mut cells = vec![format!("{} KiB, {scheme}", bytes >> 10), name];
+            cells.extend(figures.iter().map(|values| spread(values, 1)));
+            table.row(&cells);
+        }
+    }
+    Ok(table.finish())
+}
+
+/// One process of nginx on a processor, with this in its `http`.
+fn nginx(folder: &Path, processor: &str, http: &str) -> anyhow::Result<Child> {
+    let (at, file) = (folder.display(), folder.join(format!("{processor}.conf")));
+    let config = format!(
+        "daemon off; master_process off; pid {at}/{processor}.pid; events {{ worker_connections 4096; }}
+         http {{ access_log off; keepalive_requests 100000000; {http} }}"
+    );
+    std::fs::write(&file, config)?;
+    let mut command = Command::new("taskset");
+    command.args(["--cpu-list", processor, "/usr/sbin/nginx", "-e", "stderr", "-c"]).arg(file);
+    Ok(Child::spawn(command)?)
+}
+
+/// The backend, Podium, and nginx.
+fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    std::fs::write(folder.join("chain"), made.cert.pem())?;
+    std::fs::write(folder.join("key"), made.signing_key.serialize_pem())?;
+    for (_, file, bytes) in LOADS {
+        std::fs::write(folder.join(file), "x".repeat(bytes))?;
+    }
+    let (at, [ours, theirs]) = (folder.display(), PORTS);
+    let serving = format!(
+        "open_file_cache max=8; sendfile on; server {{ listen 127.0.0.1:{BACKEND}; root {at}; }}"
+    );
+    let mut podium = Command::new("taskset");
+    podium.args(["--cpu-list", "0"]).arg(programs.join("examples/serve_routes"));
+    podium.args([ours.to_string(), (ours + 1).to_string(), format!("127.0.0.1:{BACKEND}")]);
+    podium.args([folder.join("chain"), folder.join("key")]);
+    let hosts: Vec<String> = (0..999).map(|number| format!("{number}.example.org")).collect();
+    let passing = format!(
+        "server_names_hash_max_size 8192; upstream web {{ server 127.0.0.1:{BACKEND}; keepalive 256; keepalive_requests 100000000; }}
+         server {{ listen 127.0.0.1:{theirs}; listen 127.0.0.1:{} ssl; server_name localhost {};
+           ssl_protocols TLSv1.3; ssl_certificate {at}/chain; ssl_certificate_key {at}/key;
+           location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_buffers 8 16k; proxy_max_temp_file_size 0;
+             proxy_set_header Connection ''; proxy_set_header Host $http_host; proxy_set_header X-Forwarded-Host $http_host;
+             proxy_set_header X-Forwarded-For $remote_addr; proxy_set_header X-Real-IP $remote_addr;
+             proxy_set_header X-Forwarded-Port $server_port; proxy_set_header X-Forwarded-Proto $scheme; }} }}",
+        theirs + 1,
+        hosts.join(" "),
+    );
+    let servers =
+        [nginx(folder, "1", &serving)?, Child::spawn(podium)?, nginx(folder, "0", &passing)?];
+    let began = Instant::now();
+    for port in [BACKEND, ours + 1, theirs + 1] {
+        while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
+            ensure!(began.elapsed() < Duration::from_secs(30), "nothing listens on port {port}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    Ok(servers)
+}
+
+/// Thousands of requests a second, and for each second that the proxy has taken: the other processor may be the slower. And the p99 in ms.
+fn round(proxy: &Child, url: &str) -> anyhow::Result<[f64; 3]> {
+    let mut command = Command::new("taskset");
+    command.args([
+        "--cpu-list",
+        "1",
+        "wrk",
+        "--latency",
+        "-t",
+        "1",
+        "-c",
+        CONNECTIONS,
+        "-d",
+        ROUND,
+        url,
+    ]);
+    command.stdin(Stdio::null());
+    let before = processor_seconds(proxy.id())?;
+    let said = String::from_utf8(debian::run(command)?)?;
+    let seconds = processor_seconds(proxy.id())? - before;
+    ensure!(!said.contains("Non-2xx") && !said.contains("Socket errors"), "{url}: {said}");
+    let read = || {
+        let behind = |label: &str| said.split_once(label)?.1.split_whitespace().next();
+        let requests: f64 =
+            said.split_once(" requests in")?.0.split_whitespace().last()?.parse().ok()?;
+        let slow = behind(" 99% ")?;
+        let (number, unit) = slow.split_at(slow.find(char::is_alphabetic)?);
+        let (_, scale) =
+            [("us", 0.001), ("ms", 1.0), ("s", 1000.0)].into_iter().find(|it| it.0 == unit)?;
+        let rate: f64 = behind("Requests/sec:")?.parse().ok()?;
+        Some([rate / 1000.0, requests / seconds / 1000.0, number.parse::<f64>().ok()? * scale])
+    };
+    read().with_context(|| format!("wrk says {said}"))
+}

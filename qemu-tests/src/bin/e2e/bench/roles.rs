@@ -1,0 +1,56 @@
+//! What a leader, another voter and a worker hold in memory when nothing happens.
+
+use anyhow::Context as _;
+use podium_local_cluster::links::machine_name;
+
+use super::Bench;
+use super::failover::{self, VOTERS};
+use super::memory::{self, VOTER_GOAL_MIB};
+use super::single_node::LIMIT;
+use super::statistics::{Table, judged};
+
+const WORKER_GOAL_MIB: f64 = 32.0;
+
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+    let mut rig = failover::boot(bench, "bench-roles")?;
+    let mut table = Table::new(
+        "Memory of 256 MiB machines in a cluster of three voters and a worker, idle with one pod: MiB, medians of five",
+        &[
+            "",
+            "`node`",
+            "of it not the program's file",
+            "with all of `init`",
+            "goal",
+            "MemTotal − MemAvailable",
+        ],
+    );
+    // A Machine tells what it is in the cluster only a moment after its Node is Ready.
+    let voters = rig.until("three voters", |rig| {
+        let voters = rig.voters()?;
+        Ok((voters.len() == usize::from(VOTERS)).then_some(voters))
+    })?;
+    let worker = rig.ready_nodes()?.into_iter().find(|name| !voters.contains(name));
+    let leader = machine_name(rig.leader()?);
+    let follower = voters.iter().find(|name| **name != leader).cloned();
+    let machines = [
+        ("voter that leads", Some(leader), VOTER_GOAL_MIB),
+        ("voter", follower, VOTER_GOAL_MIB),
+        ("worker", worker, WORKER_GOAL_MIB),
+    ];
+    for (what, name, goal) in machines {
+        let used = memory::measure(&rig.kubectl, &name.context(what)?)?;
+        let (node, together) = (used.of("`node`"), used.together());
+        let number = |value: f64| format!("{value:.1}");
+        let goal = judged(together, goal, "MiB");
+        table.row(&[
+            what.to_owned(),
+            number(node),
+            number(used.of(memory::OWN)),
+            number(together),
+            goal,
+            number(used.taken()),
+        ]);
+    }
+    rig.cluster.shut_down(LIMIT)?;
+    Ok(table.finish())
+}

@@ -1,0 +1,135 @@
+//! Three machines go to another version: how long it takes, where each spends its time, and what the flight recorder writes while nothing
+//! happens.
+//!
+//! What is asked for is asked of the API once in a while, so that each figure is a fraction of a second too long.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::boot::Firmware;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
+use podium_qemu_tests::versions::{MACHINES, Next, blessed};
+use serde_json::Value;
+
+use super::Bench;
+use super::statistics::Table;
+
+const COUNT: u16 = 3;
+const LOOK: Duration = Duration::from_millis(200);
+/// Of a real machine.
+const LIMIT: Duration = Duration::from_secs(600);
+/// How long the recorder is watched.
+const IDLE: Duration = Duration::from_secs(600);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Sees what the recorder has on a machine.
+const WATCHER: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: watcher}
+spec:
+  containers:
+  - name: shell
+    image: busybox
+    imagePullPolicy: IfNotPresent
+    command: [sleep, '1000000']
+    volumeMounts: [{name: recorder, mountPath: /recorder, readOnly: true}]
+  volumes: [{name: recorder, hostPath: {path: /var/lib/podium/recorder, type: Directory}}]
+";
+
+/// When a machine came how far, in seconds since the order.
+#[derive(Clone, Copy, Debug, Default)]
+struct Way {
+    cordoned: Option<f64>,
+    down: Option<f64>,
+    up: Option<f64>,
+    /// How long its boot took, by its own count.
+    boot: f64,
+    blessed: Option<f64>,
+}
+
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+    let options = bench.options("bench-upgrade", COUNT)?;
+    let mut rig = Rig::boot(&ClusterOptions { firmware: Firmware::Uefi, ..options })?;
+    rig.wait_blessed(&bench.image.version()?.to_string())?;
+    let next = Next::after(&bench.image)?;
+    next.hand_over(&mut rig, COUNT - 1)?;
+    let ways = follow(&mut rig, &next)?;
+    let all = ways.values().filter_map(|way| way.blessed).fold(0.0, f64::max);
+    let factor = bench.accelerator.timings_factor();
+    let title = format!(
+        "Three machines go to another version: all serve with it after **{all:.0} s**. Seconds of each; all timings are {factor} times the \
+         defaults"
+    );
+    let columns =
+        ["machine", "its pods leave", "shutdown and firmware", "boot", "until it is blessed"];
+    let mut table = Table::new(&title, &columns);
+    for (name, way) in ways {
+        let span =
+            |from: Option<f64>, to: Option<f64>| to.zip(from).map_or(0.0, |(to, from)| to - from);
+        let away = span(way.down, way.up) - way.boot;
+        let parts = [span(way.cordoned, way.down), away, way.boot, span(way.up, way.blessed)];
+        table.row(&[vec![name], parts.map(|part| format!("{part:.1}")).to_vec()].concat());
+    }
+    let daily = recorded(&mut rig)? * DAY.as_secs() / IDLE.as_secs();
+    let recorder =
+        format!("\nThe flight recorder of an idle machine writes {} KiB a day.\n", daily / 1024);
+    Ok(table.finish() + &recorder)
+}
+
+/// Asks for the version, and watches the machines until all have blessed it.
+fn follow(rig: &mut Rig, next: &Next) -> anyhow::Result<BTreeMap<String, Way>> {
+    let (started, limit) = (Instant::now(), rig.cluster.patient(LIMIT));
+    next.ask(rig)?;
+    let mut ways = BTreeMap::<String, Way>::new();
+    while ways.len() < usize::from(COUNT) || ways.values().any(|way| way.blessed.is_none()) {
+        ensure!(started.elapsed() < limit, "the machines do not get there: {ways:?}");
+        let at = started.elapsed().as_secs_f64();
+        // Whom we ask may be on its way down.
+        let nodes = rig.list("/api/v1/nodes").unwrap_or_default();
+        for machine in rig.list(MACHINES).unwrap_or_default() {
+            let name = machine["metadata"]["name"].as_str().unwrap_or_default();
+            let node = nodes.iter().find(|node| node["metadata"]["name"] == *name);
+            let is_cordoned = node.is_some_and(|node| node["spec"]["unschedulable"] == true);
+            note(ways.entry(name.to_owned()).or_default(), &machine, is_cordoned, next, at);
+        }
+        std::thread::park_timeout(LOOK);
+    }
+    Ok(ways)
+}
+
+fn note(way: &mut Way, machine: &Value, is_cordoned: bool, next: &Next, at: f64) {
+    let os = &machine["status"]["os"];
+    if is_cordoned {
+        way.cordoned.get_or_insert(at);
+    }
+    if os["phase"] == "Booting" {
+        way.down.get_or_insert(at);
+    }
+    if os["running"]["version"] == *next.version {
+        way.up.get_or_insert(at);
+        let phases = machine["status"]["phases"].as_array().into_iter().flatten();
+        let took: u64 = phases.filter_map(|it| it["durationMilliseconds"].as_u64()).sum();
+        way.boot = took as f64 / 1e3;
+    }
+    if blessed(machine) == Some(next.version.as_str()) {
+        way.blessed.get_or_insert(at);
+    }
+}
+
+/// How many bytes the recorder of a machine has written while nothing happened.
+fn recorded(rig: &mut Rig) -> anyhow::Result<u64> {
+    rig.apply(WATCHER)?;
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/watcher", POD_LIMIT])?;
+    let bytes = |rig: &Rig| -> anyhow::Result<u64> {
+        let script = "find /recorder -type f -exec cat {} + | wc -c";
+        let said = rig.kubectl.run(&["exec", "watcher", "--", "sh", "-c", script])?;
+        Ok(said.trim().parse()?)
+    };
+    let before = bytes(rig)?;
+    // What is measured is that nothing happens.
+    std::thread::sleep(IDLE);
+    Ok(bytes(rig)?.saturating_sub(before))
+}

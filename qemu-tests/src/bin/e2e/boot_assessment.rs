@@ -1,0 +1,190 @@
+//! Versions that must not stay, each tried by a machine that has served with the one before: the machine is back on that and Ready two
+//! minutes after the last try, has what was written, and says why.
+//!
+//! They are made from the image under test ([`podium_image::derive`]), and put into the other slot behind all checks, while the machine
+//! is off. The two minutes are those of a real machine ([`Cluster::patient`]). `make campaign ONLY=faults` tries them all;
+//! `vm::slots` shows three of them at every change.
+
+mod cases;
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context as _, ensure};
+use podium_init::slots::Tries;
+use podium_local_cluster::boot::{Firmware, OsImage};
+use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
+use podium_local_cluster::{Cluster, ClusterOptions};
+use podium_qemu_tests::scenario::{BOOT_LIMIT, PATIENCE, blank, image};
+use podium_qemu_tests::state_partition::fill;
+use podium_qemu_tests::versions::{MACHINES, Original};
+use serde_json::{Value, json};
+
+use cases::{Around, Case};
+
+/// From the end of the last try.
+const LIMIT: Duration = Duration::from_secs(120);
+/// How long a version may take to be given up: the time that it has, and the way there and back.
+const TRY: Duration = Duration::from_secs(120 + 60);
+/// How long PID 1 keeps the watchdog fed for a driver that does not finish loading.
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Most of the time a machine waits for its deadline.
+const SIDE_BY_SIDE: usize = 4;
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const WRITTEN: &str = "before-the-upgrade";
+
+/// Tries versions that do not serve.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// The first of them. They begin anew behind the last.
+    #[arg(long, default_value_t = 0)]
+    first: usize,
+    /// How many; all there are if left out.
+    #[arg(long)]
+    cases: Option<usize>,
+}
+
+/// What became of a machine.
+struct Outcome {
+    /// Why the version does not run, in the machine's words.
+    why: String,
+    /// From the end of the last try until it was Ready.
+    back: Duration,
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let Arguments { first, cases } = arguments;
+    let original = Original::read(&OsImage::open(&image()?)?)?;
+    let all = cases::all(&original)?;
+    let cases = cases.unwrap_or(all.len());
+    let numbers = Mutex::new((first..first + cases).map(|number| number % all.len()));
+    let next = || numbers.lock().ok()?.next();
+    let failed = AtomicUsize::new(0);
+    println!("| the version | tries | why it does not run | Ready after |\n|---|---|---|---|");
+    std::thread::scope(|scope| {
+        for _ in 0..SIDE_BY_SIDE {
+            scope.spawn(|| {
+                for number in std::iter::from_fn(next) {
+                    if let Err(error) = try_case(number, &all[number], &original) {
+                        failed.fetch_add(1, Ordering::Relaxed);
+                        println!("{}: {error:#}", all[number].name());
+                        println!(
+                            "to repeat it: podium-e2e boot-assessment --first {number} --cases 1"
+                        );
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner();
+    ensure!(failed == 0, "{failed} of {cases} machines did not come back as they should");
+    Ok(())
+}
+
+fn try_case(number: usize, case: &Case, original: &Original) -> anyhow::Result<()> {
+    let mut cluster = Cluster::prepare(&options(case, &format!("faults-{number}"))?)?;
+    let Outcome { why, back } =
+        falls_back(case, original, &mut cluster).with_context(|| cluster.consoles())?;
+    println!("| {} | {} | {why} | {} s |", case.name(), case.tries, back.as_secs());
+    Ok(())
+}
+
+/// One machine; a second one that leads it, if it is to be cut off from that.
+fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
+    let mut options = ClusterOptions {
+        firmware: Firmware::Uefi,
+        registry: false,
+        panic_store: true,
+        // A machine that is alone waits for no messages: it has no more time than a real one.
+        adjust: |config| config.timings = None,
+        ..blank(name)?
+    };
+    if case.around == Around::CableIsCut {
+        (options.machines, options.expect) = (2, Some(1));
+        options.adjust = |config| config.cluster.voters = Some(1);
+        // Alone it would form a cluster of its own.
+        options.adjust_one = |machine, config| {
+            if machine > 0 {
+                config.cluster.expect = Some(2);
+            }
+        };
+    }
+    Ok(options)
+}
+
+/// Has the last machine of the cluster try a version.
+fn falls_back(case: &Case, original: &Original, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
+    let (good, bad) = (original.version, original.next());
+    let mut image = case.image(original)?;
+    cluster.power_on()?;
+    cluster.wait_ready(2 * BOOT_LIMIT, |_| {})?;
+    let written = json!({"metadata": {"name": WRITTEN}, "data": {"a": "b"}});
+    cluster.api()?.session()?.request("POST", CONFIG_MAPS, &written)?.json()?;
+
+    let machine = cluster.machine_count() - 1;
+    let to_voter = Path { from: End::Machine(machine), to: Some(End::Machine(0)), one_way: false };
+    ensure!(cluster.machine(machine).shut_down(PATIENCE)?, "the power button does nothing");
+    match case.around {
+        Around::Nothing => {}
+        Around::FileIsCutOff => image.truncate(image.len() / 2),
+        Around::StateIsFull => fill(&cluster.machine(machine).disk())?,
+        Around::CableIsCut => cluster.change_links(&LinkFault::Cut(to_voter))?,
+    }
+    let vm = cluster.machine(machine);
+    vm.put(bad, &image, Tries { left: case.tries, done: 0 })?;
+    vm.bless(good)?;
+    let switched_on = SystemTime::now();
+    vm.power_on()?;
+
+    let limit =
+        TRY * cluster.accelerator().0.timings_factor() * u32::from(case.tries) + DRIVER_TIMEOUT;
+    let old_runs = format!("{good} is blessed; {bad} does not run: ");
+    wait_for(cluster, machine, &old_runs, &format!("version {bad} is blessed"), limit)?;
+    if case.around == Around::CableIsCut {
+        cluster.change_links(&LinkFault::Heal(Some(to_voter)))?;
+    }
+    let last_try = cluster.machine(machine).resets()?.last().copied().unwrap_or(switched_on);
+    let report = cluster.wait_served(machine, PATIENCE)?;
+    let outcome = Outcome { why: reason(&report), back: last_try.elapsed()? };
+
+    let log = cluster.api()?.get(&format!("{MACHINES}/{}/log?boot=-1", machine_name(machine)))?;
+    let log = String::from_utf8_lossy(&log.body).into_owned();
+    let end = log.lines().find(|line| line.starts_with("-- how it ended: "));
+    ensure!(outcome.why.contains(case.why), "{:?} is not why: {}", case.why, outcome.why);
+    ensure!(end.is_some(), "the boot before does not say how it ended:\n{log}");
+    let limit = cluster.patient(LIMIT);
+    ensure!(outcome.back <= limit, "it was back after {:?}, later than {limit:?}", outcome.back);
+    let kept = cluster.api()?.get(&format!("{CONFIG_MAPS}/{WRITTEN}"))?.json()?;
+    ensure!(kept["data"] == written["data"], "what was written is {kept}");
+    Ok(outcome)
+}
+
+/// Waits until a machine's console shows a text, and not another one.
+fn wait_for(
+    cluster: &mut Cluster,
+    machine: u16,
+    wanted: &str,
+    wrong: &str,
+    limit: Duration,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        let console = std::fs::read(cluster.machine(machine).console()).unwrap_or_default();
+        let console = String::from_utf8_lossy(&console);
+        if console.contains(wanted) {
+            return Ok(());
+        }
+        ensure!(!console.contains(wrong), "{wrong}");
+        ensure!(cluster.machine(machine).is_on(), "the machine has switched itself off");
+        ensure!(started.elapsed() < limit, "after {limit:?} the console does not show {wanted:?}");
+        std::thread::park_timeout(Duration::from_millis(500));
+    }
+}
+
+/// Why the other version does not run. What never came to write anything down itself is told by how the boot before it ended.
+fn reason(report: &Value) -> String {
+    let words = |at| report.pointer(at).and_then(Value::as_str).unwrap_or_default();
+    let (failed, ended) = (words("/slots/other/failed"), words("/ended"));
+    if failed.contains(ended) { failed.to_owned() } else { format!("{failed}; {ended}") }
+}

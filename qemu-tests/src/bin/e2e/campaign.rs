@@ -1,0 +1,365 @@
+//! What is too long for the gate, an hour at a time: `make campaign`.
+//!
+//! A campaign is a row of [`CAMPAIGNS`]: a program that puts a number of cases to the proof, counted from one that nobody has
+//! tried yet. Most rounds last a few minutes; after each, how far it got is written down ([`progress`]), so that the next hour
+//! goes on from there, and a round that was interrupted is run again. Different campaigns may run side by
+//! side.
+//!
+//! Elsewhere: what the cases are (the simulator, the scenarios), and what to make of a finding (`docs/campaigns.md`).
+
+mod program;
+mod progress;
+
+use std::io::{BufRead as _, BufReader};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clap::builder::PossibleValue;
+use podium_local_cluster::debian;
+use podium_qemu_tests::scenario::project;
+
+use program::{Built, Program, Variable};
+use progress::{Finding, Progress};
+
+/// Cases of one kind.
+struct Campaign {
+    name: &'static str,
+    /// What one case is, for the page.
+    case: &'static str,
+    /// How many cases are one round: a few minutes of them.
+    round: u64,
+    /// Of an hour, in comparison with the others. Without any, it runs only when it is named.
+    share: u32,
+    program: Program,
+}
+
+const CAMPAIGNS: [Campaign; 34] = [
+    Campaign {
+        name: "long",
+        case: "all scenarios and planted bugs for which the gate has no time",
+        round: 1,
+        share: 3,
+        program: Program::Make("long"),
+    },
+    Campaign {
+        name: "seeds",
+        case: "a simulated cluster that lives for ten minutes and more under faults",
+        round: 500,
+        share: 3,
+        program: Program::Simulator(&["run"]),
+    },
+    Campaign {
+        name: "voters",
+        case: "a simulated cluster whose machines are lost for good, now and then most of them at once, and others come",
+        round: 500,
+        share: 2,
+        program: Program::Simulator(&["run", "--load", "voters"]),
+    },
+    Campaign {
+        name: "workloads",
+        case: "a simulated cluster with StatefulSets, DaemonSets, Jobs and CronJobs under faults",
+        round: 50,
+        share: 2,
+        program: Program::Simulator(&["run", "--load", "workloads"]),
+    },
+    Campaign {
+        name: "claims",
+        case: "a simulated cluster with claims, volumes and their drivers under faults",
+        round: 50,
+        share: 2,
+        program: Program::Simulator(&["run", "--load", "claims"]),
+    },
+    Campaign {
+        name: "tenants",
+        case: "a simulated cluster with three tenants that ask for too much, and an autoscaler, under faults",
+        round: 20,
+        share: 1,
+        program: Program::Simulator(&["run", "--load", "tenants"]),
+    },
+    Campaign {
+        name: "upgrades",
+        case: "a simulated cluster that is brought from one version to another, of which some do not work",
+        round: 500,
+        share: 2,
+        program: Program::Simulator(&["run", "--load", "upgrade"]),
+    },
+    Campaign {
+        name: "losses",
+        case: "a simulated cluster that loses machines, for each of the guarantees",
+        round: 500,
+        share: 1,
+        program: Program::Simulator(&["loss"]),
+    },
+    Campaign {
+        name: "mirrors",
+        case: "a simulated replicated volume, block by block, under all faults",
+        round: 10_000,
+        share: 1,
+        program: Program::Simulator(&["volumes"]),
+    },
+    Campaign {
+        name: "cuts",
+        case: "a machine whose power and disk cache are cut twenty times under writes",
+        round: 1,
+        share: 2,
+        program: Program::Test("vm", "power::", Variable::First("PODIUM_SEED")),
+    },
+    Campaign {
+        name: "withdrawal",
+        case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
+        round: 500,
+        share: 2,
+        program: Program::Test("vm", "withdrawal::", Variable::Cases("PODIUM_PODS")),
+    },
+    Campaign {
+        name: "policies",
+        case: "NetworkPolicies drawn by chance, and all pairs of pods on two nodes tried against a model of them",
+        round: 500,
+        share: 1,
+        program: Program::Test("packets", "", Variable::Cases("PODIUM_MATRICES")),
+    },
+    Campaign {
+        name: "turnover",
+        case: "five machines of which any two are off, each is destroyed, and then three at once",
+        round: 1,
+        share: 1,
+        program: Program::Suite("node-replacement"),
+    },
+    Campaign {
+        name: "rollout",
+        case: "three machines that go to the next version, under clients of the API and of a Service",
+        round: 1,
+        share: 1,
+        program: Program::Suite("rolling-upgrade"),
+    },
+    Campaign {
+        name: "setbacks",
+        case: "in turn: a bad version that is offered to five machines, an upgrade whose leader loses its power at each step, and one that leaves a version out",
+        round: 1,
+        share: 1,
+        program: Program::Numbered("failed-upgrades"),
+    },
+    Campaign {
+        name: "faults",
+        case: "a machine that tries a version which does not serve, for one of fifteen reasons or because a phase of its boot hangs",
+        round: 11,
+        share: 2,
+        program: Program::Numbered("boot-assessment"),
+    },
+    Campaign {
+        name: "upgrade-cuts",
+        case: "an upgrade that is cut off after one of its writes or flushes",
+        round: 500,
+        share: 2,
+        program: Program::Numbered("upgrade-power-loss"),
+    },
+    Campaign {
+        name: "attack",
+        case: "three machines, and pods that take all they can get",
+        round: 1,
+        share: 1,
+        program: Program::Suite("isolation"),
+    },
+    Campaign {
+        name: "clients",
+        case: "all that kubectl of four versions, helm of two, and programs in three languages do in their first hour",
+        round: 1,
+        share: 1,
+        program: Program::Suite("clients"),
+    },
+    Campaign {
+        name: "operators",
+        case: "an operator made with kopf and one made with kube, in pods, while the leader dies and their machine is drained",
+        round: 1,
+        share: 1,
+        program: Program::Suite("operators"),
+    },
+    Campaign {
+        name: "extensions",
+        case: "an operator with a kind of two versions and three webhooks, while it renews its certificate, is upgraded, and the cluster is",
+        round: 1,
+        share: 1,
+        program: Program::Suite("extensions"),
+    },
+    Campaign {
+        name: "autoscaling",
+        case: "a web service whose load doubles and halves",
+        round: 1,
+        share: 1,
+        program: Program::Suite("autoscaling"),
+    },
+    Campaign {
+        name: "tutorials",
+        case: "a guestbook, a replicated database, a log shipper and a Job, from manifests that others have written",
+        round: 1,
+        share: 1,
+        program: Program::Suite("tutorials"),
+    },
+    Campaign {
+        name: "pages",
+        case: "the commands of all task pages, typed as they stand",
+        round: 1,
+        share: 1,
+        program: Program::Suite("docs"),
+    },
+    Campaign {
+        name: "troubles",
+        case: "fifteen faults in a running cluster, and what `podium why` and the page say of each",
+        round: 1,
+        share: 1,
+        program: Program::Suite("diagnostics"),
+    },
+    Campaign {
+        name: "page",
+        case: "the web page in Chromium: signing in, a rollout watched, a log followed, a dead machine seen",
+        round: 1,
+        share: 1,
+        program: Program::Suite("dashboard"),
+    },
+    Campaign {
+        name: "traffic",
+        case: "subnets, NAT and a hidden MTU; addresses that move; policies and the gateway under load",
+        round: 1,
+        share: 1,
+        program: Program::Suite("traffic"),
+    },
+    Campaign {
+        name: "disks",
+        case: "a database under power cuts; an NFS server that goes and comes; a CSI driver whose node dies",
+        round: 1,
+        share: 1,
+        program: Program::Suite("volumes"),
+    },
+    Campaign {
+        name: "replicated",
+        case: "replicated volumes under broken disks, short memory, shutdowns and deaths during a resync; growing, snapshots, rebuilding",
+        round: 1,
+        share: 1,
+        program: Program::Suite("replicated-volumes"),
+    },
+    Campaign {
+        name: "failovers",
+        case: "PostgreSQL on a replicated volume loses its machine under a checking writer: cable, pause, power, or both copies' power",
+        round: 4,
+        share: 3,
+        program: Program::Numbered("volume-failover"),
+    },
+    Campaign {
+        name: "years",
+        case: "backups, joining and keys: all replaced under load, machines lost or stolen, and five years on the rig's clock",
+        round: 1,
+        share: 1,
+        program: Program::Suite("operations"),
+    },
+    Campaign {
+        name: "metal",
+        case: "machines that are installed from media and over the network, given twenty bad configs, and booted securely",
+        round: 1,
+        share: 1,
+        program: Program::Suite("bare-metal"),
+    },
+    Campaign {
+        name: "soak",
+        case: "a minute of three members under a hundred changes a second and faults, in unbroken runs of two hours in which nothing may grow",
+        round: 120,
+        share: 0,
+        program: Program::Make("soak"),
+    },
+    Campaign {
+        name: "fuzz",
+        case: "a minute of libFuzzer for one of the parsers of bytes from outside, each in its turn",
+        round: 1,
+        share: 2,
+        program: Program::Make("fuzz"),
+    },
+];
+
+/// Goes on with the campaigns for an hour.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// For how long; a round that has begun is finished, so 0 is one round.
+    #[arg(long, default_value_t = 60)]
+    minutes: u64,
+    /// Only these campaigns; the name of a subcommand selects its campaign too.
+    #[arg(long, value_delimiter = ',', value_parser = CAMPAIGNS.map(|it| PossibleValue::new(it.name).aliases(it.program.subcommand())))]
+    only: Vec<String>,
+    #[command(flatten)]
+    built: Built,
+    /// Where it is written how far the campaigns are.
+    #[arg(long, default_value = ".podium/campaigns.json")]
+    progress: PathBuf,
+    /// Where to write the table of results.
+    #[arg(long, default_value = ".podium/campaigns.md")]
+    report: PathBuf,
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let began = Instant::now();
+    let mut spent = CAMPAIGNS.map(|_| Duration::ZERO);
+    let mut found = 0;
+    loop {
+        let chosen = (0..CAMPAIGNS.len())
+            .filter(|at| {
+                (arguments.only.is_empty() && CAMPAIGNS[*at].share > 0)
+                    || is_named(&arguments.only, *at)
+            })
+            .min_by_key(|at| spent[*at] / CAMPAIGNS[*at].share.max(1))
+            .context("no campaign is left")?;
+        let campaign = &CAMPAIGNS[chosen];
+        let first = Progress::read(&arguments.progress)?.of(campaign.name).next;
+        let round = Instant::now();
+        println!("==== {}: {} cases from {first} on", campaign.name, campaign.round);
+        let finding = run_round(&arguments, campaign, first)?;
+        spent[chosen] += round.elapsed();
+        found += usize::from(finding.is_some());
+        let _alone = debian::alone(&project().join(".podium/campaigns"))?;
+        let mut progress = Progress::read(&arguments.progress)?;
+        progress.of(campaign.name).advance(campaign.round, round.elapsed(), finding);
+        progress.write(&arguments.progress)?;
+        std::fs::write(&arguments.report, table(&mut progress)).context("write the report")?;
+        if began.elapsed() >= Duration::from_secs(arguments.minutes * 60) {
+            break;
+        }
+    }
+    println!("report: {}", arguments.report.display());
+    anyhow::ensure!(found == 0, "{found} rounds failed");
+    Ok(())
+}
+
+fn is_named(names: &[String], campaign: usize) -> bool {
+    let campaign = &CAMPAIGNS[campaign];
+    names
+        .iter()
+        .any(|name| name == campaign.name || campaign.program.subcommand() == Some(name.as_str()))
+}
+
+/// One round; what it found, if it found something.
+fn run_round(
+    arguments: &Arguments,
+    campaign: &Campaign,
+    first: u64,
+) -> anyhow::Result<Option<Finding>> {
+    let mut command = campaign.program.command(&arguments.built, first, campaign.round)?;
+    let mut child = command.stdout(Stdio::piped()).spawn().context(campaign.name)?;
+    let output = child.stdout.take().context("its output is piped")?;
+    let mut said = Vec::new();
+    for line in BufReader::new(output).lines() {
+        let line = line?;
+        println!("{line}");
+        said.push(line);
+    }
+    let status = child.wait()?;
+    Ok((!status.success()).then(|| Finding::of(first, &said, &status.to_string())))
+}
+
+fn table(progress: &mut Progress) -> String {
+    let mut text = "\n| campaign | a case | cases | hours | rounds that found something |\n|---|---|---|---|---|\n".to_owned();
+    for campaign in &CAMPAIGNS {
+        text.push_str(&progress.of(campaign.name).row(campaign.name, campaign.case));
+    }
+    text.push_str(&progress.findings());
+    text.push('\n');
+    text
+}

@@ -1,0 +1,107 @@
+//! Campaign progress: the state file under `.podium`, and the report generated from it.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+
+/// The gate and `make long` try some of those in front of it (`SEEDS` in the Makefile).
+const FIRST: u64 = 1_001;
+/// What a finding keeps of the program's output: the lines that say how to repeat it, or its last words.
+const LINES_KEPT: usize = 6;
+
+/// All campaigns, by name.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Progress(BTreeMap<String, Campaign>);
+
+/// One of them.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Campaign {
+    /// The first case that nobody has tried.
+    pub(crate) next: u64,
+    seconds: u64,
+    /// What was found and is not mended yet; who mends it deletes it here.
+    findings: Vec<Finding>,
+}
+
+/// What a round came upon.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Finding {
+    /// The first case of the round.
+    first: u64,
+    said: Vec<String>,
+}
+
+impl Progress {
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+        let name = || path.display().to_string();
+        if !path.try_exists().with_context(name)? {
+            return Ok(Self::default());
+        }
+        let text = std::fs::read_to_string(path).with_context(name)?;
+        serde_json::from_str(&text).with_context(name)
+    }
+
+    /// In one step: who is interrupted here finds the old file.
+    pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
+        let fresh = path.with_extension("new");
+        std::fs::write(&fresh, serde_json::to_string_pretty(self)? + "\n")
+            .with_context(|| fresh.display().to_string())?;
+        std::fs::rename(&fresh, path).with_context(|| path.display().to_string())
+    }
+
+    pub(crate) fn of(&mut self, name: &str) -> &mut Campaign {
+        let new = || Campaign { next: FIRST, seconds: 0, findings: Vec::new() };
+        self.0.entry(name.to_owned()).or_insert_with(new)
+    }
+
+    /// What was found, in the words of the programs that found it.
+    pub(crate) fn findings(&self) -> String {
+        let mut text = String::new();
+        for (name, campaign) in &self.0 {
+            for finding in &campaign.findings {
+                let said = finding.said.join("\n");
+                let _ =
+                    write!(text, "\n**{name}**, from {} on:\n\n```\n{said}\n```\n", finding.first);
+            }
+        }
+        text
+    }
+}
+
+impl Campaign {
+    pub(crate) fn advance(&mut self, cases: u64, took: Duration, finding: Option<Finding>) {
+        self.next += cases;
+        self.seconds += took.as_secs();
+        self.findings.extend(finding);
+    }
+
+    pub(crate) fn row(&self, name: &str, case: &str) -> String {
+        let hours = self.seconds as f64 / 3_600.0;
+        format!(
+            "| {name} | {case} | {} | {hours:.1} | {} |\n",
+            self.next - FIRST,
+            self.findings.len()
+        )
+    }
+}
+
+impl Finding {
+    pub(crate) fn of(first: u64, output: &[String], status: &str) -> Self {
+        let telling = |line: &&String| {
+            ["violates", "to repeat it", "never happened", "panicked"]
+                .iter()
+                .any(|word| line.contains(word))
+        };
+        let mut said: Vec<String> =
+            output.iter().filter(telling).take(LINES_KEPT).cloned().collect();
+        if said.is_empty() {
+            said = output[output.len().saturating_sub(LINES_KEPT)..].to_vec();
+        }
+        said.push(status.to_owned());
+        Self { first, said }
+    }
+}

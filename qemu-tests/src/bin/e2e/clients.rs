@@ -1,0 +1,134 @@
+//! Every client that people have, with every command of its first hour, as the table of `docs/clients.md`.
+//!
+//! `make campaign ONLY=clients` boots the shipped image for it. With `--kubeconfig` it is any other cluster, as the one without machines:
+//! `cargo run -p podium-scale --example hollow`.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, ensure};
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::client_compat::{
+    Client, HELM, KUBECTL, Language, Listening, STEPS, Table, files, side_by_side,
+};
+use podium_qemu_tests::docs;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, frozen, http_get, project};
+use podium_qemu_tests::tools::Tool;
+
+/// The second numbers of kubectl's versions.
+const VERSIONS: [u32; 4] = [31, 33, 35, 37];
+
+/// A command, and what tells that it does what it should, and after how long.
+type Lasting = (&'static str, fn(&Client) -> anyhow::Result<Duration>);
+
+/// What goes on until it is ended.
+const LISTENING: [Lasting; 2] = [
+    ("port-forward deployment/web :8080", |client| {
+        let (started, namespace) = (Instant::now(), format!("{}-ports", client.namespace));
+        client.tool.run(&["create", "namespace", &namespace])?;
+        let web = files().join("web.yaml").display().to_string();
+        client.tool.run(&["--namespace", &namespace, "apply", "-f", &web])?;
+        let wait = ["--namespace", &namespace, "rollout", "status", "deployment/web", POD_LIMIT];
+        client.tool.run(&wait)?;
+        let forward = Listening::port_forward(&client.tool, &namespace, "deployment/web", 8080)?;
+        let answer = http_get(forward.address()?, "/nothing")?;
+        ensure!(answer.contains("404"), "{answer}");
+        client.tool.run(&["delete", "namespace", &namespace, POD_LIMIT])?;
+        Ok(started.elapsed())
+    }),
+    ("proxy --port=0", |client| {
+        let started = Instant::now();
+        let proxy = Listening::proxy(&client.tool, "--port=0")?;
+        let answer = http_get(proxy.address()?, "/api")?;
+        ensure!(answer.contains("APIVersions"), "{answer}");
+        Ok(started.elapsed())
+    }),
+];
+
+/// See the module.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// Of the cluster; without it one is booted.
+    #[arg(long)]
+    kubeconfig: Option<PathBuf>,
+    /// The name of one of its nodes.
+    #[arg(long, default_value = "node-00000")]
+    node: String,
+    /// The page that gets the table; without it, it is only printed.
+    #[arg(long)]
+    page: Option<PathBuf>,
+}
+
+/// Where the cluster is, and what is kept for the next time.
+struct Place<'a> {
+    kubeconfig: &'a Path,
+    cache: &'a Path,
+    node: &'a str,
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let root = project().join(".podium");
+    let (tables, page) = match &arguments.kubeconfig {
+        Some(kubeconfig) => {
+            let cache = root.join("cache");
+            let place = Place { kubeconfig, cache: &cache, node: &arguments.node };
+            (all(&place)?, arguments.page)
+        }
+        None => {
+            let rig = Rig::thaw(&frozen("clients")?, 1)?;
+            let layout = rig.cluster.layout();
+            let (kubeconfig, cache) = (layout.kubeconfig(), layout.cache());
+            let place = Place { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
+            let page = arguments.page.unwrap_or_else(|| project().join("docs/clients.md"));
+            (all(&place)?, Some(page))
+        }
+    };
+    let told: String = tables.iter().map(Table::markdown).collect();
+    let hollow = "\nOn a control plane without machines:\n";
+    let text = if arguments.kubeconfig.is_some() { hollow.to_owned() + &told } else { told };
+    match page {
+        Some(page) => docs::fill(&page, "clients", &(text + "\n"))?,
+        None => println!("{text}"),
+    }
+    let failures: usize = tables.iter().map(Table::failures).sum();
+    anyhow::ensure!(failures == 0, "{failures} client commands failed");
+    Ok(())
+}
+
+fn all(place: &Place<'_>) -> anyhow::Result<Vec<Table>> {
+    let newest = VERSIONS[VERSIONS.len() - 1];
+    let admin = Tool::kubectl(place.cache, newest, place.kubeconfig)?;
+    let room = |namespace: &str| admin.run(&["create", "namespace", namespace]).map(drop);
+    let kubectl = |minor: u32| {
+        let tool = Tool::kubectl(place.cache, minor, place.kubeconfig)?;
+        Ok(Client { tool, namespace: format!("kubectl-{minor}") })
+    };
+    let kubectl = VERSIONS.into_iter().map(kubectl).collect::<anyhow::Result<Vec<_>>>()?;
+    let helm_of = |(minor, namespace): (u32, &str)| {
+        room(namespace)?;
+        let tool = Tool::helm(place.cache, minor, place.kubeconfig)?;
+        Ok(Client { tool, namespace: namespace.to_owned() })
+    };
+    let helm = [(VERSIONS[0], "helm-3"), (newest, "helm-4")]
+        .into_iter()
+        .map(helm_of)
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    let mut programs = Table::new(Language::ALL.map(|it| it.name().to_owned()).into());
+    let mut cells = Vec::new();
+    for language in Language::ALL {
+        room(language.name())?;
+        let ran = language.run(place.cache, place.kubeconfig);
+        // One whose library cannot be had has failed in all it was to do.
+        let why = |error: anyhow::Error| STEPS.map(|_| Err(anyhow!("{error:#}"))).into();
+        cells.push(ran.unwrap_or_else(why).into_iter());
+    }
+    for step in STEPS {
+        let row = cells.iter_mut().map(|cells| cells.next().context("a step")?);
+        programs.add(step, row.collect(), false)?;
+    }
+    let mut first = Table::of(&kubectl, KUBECTL, place.node, false)?;
+    for (command, listen) in LISTENING {
+        first.add(command, side_by_side(&kubectl, listen), false)?;
+    }
+    Ok(vec![first, Table::of(&helm, HELM, place.node, false)?, programs])
+}

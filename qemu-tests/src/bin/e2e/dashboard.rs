@@ -1,0 +1,115 @@
+//! The web page in Debian's Chromium, before three machines. `make campaign ONLY=page MINUTES=0` runs it; it makes the pictures of
+//! `docs/page.md` and fills in its figures.
+//!
+//! `visit.mjs` is who sits before the browser. For what has to happen to the cluster it prints a wish, and reads a line in answer.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, bail, ensure};
+use podium_local_cluster::debian;
+use podium_local_cluster::process::Child;
+use podium_qemu_tests::docs;
+use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, frozen, podium, project};
+use serde_json::Value;
+
+/// Brings no browser of its own, and runs on Debian's Node.js.
+const PUPPETEER: &str = "puppeteer-core@24.43.1";
+
+/// What the script leaves in `docs/`.
+const PICTURE: &str = "![The overview, with a dead machine and a wrong image](page-trouble.png)";
+const PICTURES: &str = r#"![The overview at rest](page-overview.png)
+
+![A rollout](page-rollout.png)
+
+![A log](page-log.png)
+
+<img src="page-phone.png" alt="The overview on a phone" width="300">"#;
+
+/// Of `node` over half a minute: hundredths of a second of a processor; then the KiB of its memory that are not the program's file.
+const COST: &str = r#"
+ticks() { for p in $(pidof node); do cat /proc/$p/stat; done | awk '{sum += $14 + $15} END {print sum}'; }
+before=$(ticks); sleep 30; used=$(($(ticks) - before))
+for p in $(pidof node); do cat /proc/$p/status; done | awk -v used=$used '/^RssAnon:/ {sum += $2} END {print used, sum}'
+"#;
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let options = frozen("page")?;
+    let script = script(&options.layout.cache())?;
+    let mut rig = Rig::thaw(&options, 3)?;
+    rig.apply(include_str!("../../../fixtures/dashboard/shop.yaml"))?;
+    rig.kubectl.run(&["-n", "shop", "rollout", "status", "deployment/web", POD_LIMIT])?;
+    for (namespace, pod) in [("shop", "pod/till"), ("default", "pod/probe")] {
+        rig.kubectl.run(&["-n", namespace, "wait", "--for=condition=Ready", pod, POD_LIMIT])?;
+    }
+    let figures = visit(&mut rig, &script).with_context(|| rig.cluster.consoles())?;
+    let docs = project().join("docs/page.md");
+    let parts = [("picture", PICTURE), ("pictures", PICTURES), ("measured", figures.trim_end())];
+    parts.iter().try_for_each(|(mark, text)| docs::fill(&docs, mark, &format!("\n{text}\n\n")))
+}
+
+/// The script, beside its library: a module finds others only from where it is.
+fn script(cache: &Path) -> anyhow::Result<PathBuf> {
+    let folder = cache.join(PUPPETEER);
+    if !folder.exists() {
+        let fresh = cache.join("puppeteer.new");
+        std::fs::create_dir_all(&fresh)?;
+        let mut install = Command::new("npm");
+        install.args(["install", "--silent", "--no-fund", "--no-audit", "--ignore-scripts"]);
+        install.arg("--prefix").arg(&fresh).arg(PUPPETEER);
+        debian::run(install)?;
+        std::fs::rename(&fresh, &folder)?;
+    }
+    let script = folder.join("visit.mjs");
+    std::fs::copy(project().join("qemu-tests/fixtures/dashboard/visit.mjs"), &script)?;
+    Ok(script)
+}
+
+/// Runs the script and grants its wishes. Gives what it has measured.
+fn visit(rig: &mut Rig, script: &Path) -> anyhow::Result<String> {
+    let mut node = Command::new("node");
+    node.arg(script).arg(rig.cluster.api_address(0).to_string()).arg(project().join("docs"));
+    node.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = Child::spawn(node)?;
+    let (said, mut answers) = child.take_stdout().zip(child.take_stdin()).context("its pipes")?;
+    let mut figures = String::new();
+    for line in BufReader::new(said).lines() {
+        let line = line?;
+        println!("{line}");
+        if let Some(wish) = line.strip_prefix("wish: ") {
+            let answer = grant(rig, wish).with_context(|| wish.to_owned())?;
+            writeln!(answers, "{}", answer.trim().replace('\n', " "))?;
+        } else if let Some(figure) = line.strip_prefix("figure: ") {
+            figures += &format!("{figure}\n");
+        }
+    }
+    let status = child.wait_for(PATIENCE)?;
+    ensure!(status.is_some_and(|it| it.success()), "the visit has failed: {status:?}");
+    Ok(figures)
+}
+
+fn grant(rig: &mut Rig, wish: &str) -> anyhow::Result<String> {
+    let in_shop = |words: &[&str]| rig.kubectl.run(&[&["-n", "shop"], words].concat());
+    match wish {
+        "a token" => in_shop(&["create", "token", "viewer"]),
+        "a link" => link(&rig.podium(&["page", "--output", "json"])?),
+        "a link of anna" => {
+            let file = rig.cluster.layout().cluster().join("anna").display().to_string();
+            let role = ["--role", "view", "--namespace", "shop"];
+            rig.podium(&[&["user", "add", "anna", "--out", &file][..], &role].concat())?;
+            link(&podium(&["page", "--kubeconfig", &file, "--output", "json"])?)
+        }
+        "anna removed" => rig.podium(&["user", "remove", "anna"]),
+        "the cost" => rig.kubectl.run(&["exec", "probe", "--", "sh", "-c", COST]),
+        "a rollout" => in_shop(&["set", "env", "deployment/web", "RELEASE=2"]),
+        "a wrong image" => in_shop(&["create", "deployment", "search", "--image=busybx"]),
+        "n3 dead" => rig.cluster.machine(2).cut_power().map(|()| String::new()),
+        _ => bail!("nobody can do that"),
+    }
+}
+
+fn link(printed: &str) -> anyhow::Result<String> {
+    let told: Value = serde_json::from_str(printed)?;
+    told["link"].as_str().map(str::to_owned).context("no link is printed")
+}

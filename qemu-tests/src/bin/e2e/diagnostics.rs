@@ -1,0 +1,229 @@
+//! Fifteen faults, one after the other, in one cluster of three machines: what the API's troubles, which the page shows, and `podium why`
+//! say of each, how soon, and that they stop saying it.
+//!
+//! `make campaign ONLY=troubles` runs it, and fills in `docs/why.md`. A case that fails does not stop the others.
+
+mod cases;
+mod environment;
+
+use std::fmt::Write as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use podium_qemu_tests::docs;
+use podium_qemu_tests::scenario::project;
+use serde_json::Value;
+
+use cases::{Act, CASES, Case};
+use environment::Stage;
+
+const TROUBLES: &str = "/apis/podium.dev/v1/troubles";
+/// What is promised with real timings. Later is told and is no failure, as the host may be busy…
+const PROMISED: Duration = Duration::from_secs(10);
+/// …and this is one.
+const SAID: Duration = Duration::from_secs(90);
+/// A machine asks for the time, and a controller tries again, within a minute.
+const GONE: Duration = Duration::from_secs(150);
+const PAUSE: Duration = Duration::from_millis(400);
+
+/// Puts faults into a cluster, and hears what it says of them.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// Only these, by name or by number from 1; the page is then left as it is.
+    cases: Vec<String>,
+    /// `timings.factor` 1, also under emulation.
+    #[arg(long)]
+    real_timings: bool,
+}
+
+/// What was said of a fault, and how long after it was put in.
+struct Told {
+    trouble: Value,
+    after: Duration,
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let chosen = choose(&arguments.cases)?;
+    let mut stage = Stage::boot(arguments.real_timings)?;
+    let accelerator = stage.rig.cluster.accelerator().0;
+    let factor = if arguments.real_timings { 1 } else { accelerator.timings_factor() };
+    let mut table = format!(
+        "\nThree machines ({accelerator:?}, `timings.factor` {factor}). The last column is reckoned: where finding a fault is waiting, the seconds \
+         are divided by that factor; the others are work, which a real machine does sooner, or waits that are no longer here.\n\n\
+         | fault | reason | cause | next step | seconds in the rig | with real timings |\n|---|---|---|---|---|---|\n"
+    );
+    let mut failed = Vec::new();
+    let mut note = |name: &'static str, done: anyhow::Result<()>| {
+        if let Err(error) = done {
+            println!("FAILED {name}: {error:#}");
+            failed.push(name);
+        }
+    };
+    note("before", is_calm(&mut stage));
+    for case in chosen {
+        let began = Instant::now();
+        println!("== {}", case.name);
+        let told = is_told(&mut stage, case);
+        writeln!(table, "{}", row(case, told.as_ref().ok(), factor))?;
+        note(case.name, told.map(|told| print(case, &told, factor)));
+        note(case.name, is_healed(&mut stage, case).context("after it was healed"));
+        note(case.name, stage.sweep());
+        println!("   the case took {:.0} s", began.elapsed().as_secs_f64());
+    }
+    note("after", is_calm(&mut stage));
+    if arguments.cases.is_empty() {
+        docs::fill(&project().join("docs/why.md"), "troubles", &format!("{table}\n"))?;
+    }
+    failed.dedup();
+    let consoles = stage.rig.cluster.layout().cluster();
+    ensure!(failed.is_empty(), "failed: {}; consoles: {}", failed.join(" "), consoles.display());
+    Ok(())
+}
+
+fn choose(words: &[String]) -> anyhow::Result<Vec<&'static Case>> {
+    let all: &'static [Case] = &CASES;
+    let find = |word: &String| {
+        let numbered = word.parse::<usize>().ok().and_then(|it| all.get(it.checked_sub(1)?));
+        numbered.or_else(|| all.iter().find(|case| case.name == word)).with_context(|| {
+            let names: Vec<&str> = all.iter().map(|case| case.name).collect();
+            format!("{word:?} is none of {}", names.join(", "))
+        })
+    };
+    if words.is_empty() { Ok(all.iter().collect()) } else { words.iter().map(find).collect() }
+}
+
+/// Puts the fault in. The list has to name it, and the command has to say the same of the object that has it.
+fn is_told(stage: &mut Stage, case: &Case) -> anyhow::Result<Told> {
+    stage.cast()?;
+    (case.inject)(stage).context("put it in")?;
+    let began = Instant::now();
+    until(stage, SAID, case.meanwhile, |stage| {
+        let all = troubles(stage)?;
+        let is_it = |it: &Value| it["reason"] == case.reason && names_all(stage, case, it).is_ok();
+        ensure!(all.iter().any(is_it), "the list has:{}", lines(&all));
+        Ok(())
+    })
+    .with_context(|| format!("{} with {:?} and {:?}", case.reason, case.cause, case.next))?;
+    let after = began.elapsed();
+    let about = stage.fill(case.about);
+    let trouble = until(stage, SAID, case.meanwhile, |stage| {
+        let trouble = stage.ask("GET", &path_of(&about), &Value::Null)?;
+        ensure!(trouble["reason"] == case.reason, "of {about} it says:{}", lines(&[trouble]));
+        names_all(stage, case, &trouble)?;
+        let said = why(stage, &about)?;
+        let says = |field: &str| said.contains(&words(text(&trouble, field)));
+        ensure!(says("cause") && says("next"), "`podium why {about}` says: {said}");
+        Ok(trouble)
+    })?;
+    Ok(Told { trouble, after })
+}
+
+fn is_healed(stage: &mut Stage, case: &Case) -> anyhow::Result<()> {
+    (case.heal)(stage)?;
+    let about = stage.fill(case.about);
+    until(stage, GONE, case.meanwhile, |stage| {
+        let all = troubles(stage)?;
+        ensure!(all.iter().all(|it| it["reason"] != case.reason), "the list has:{}", lines(&all));
+        let own = stage.ask("GET", &path_of(&about), &Value::Null)?;
+        // Of a machine something else may be true; a workload has to run.
+        let runs = own["severity"] == "Fine" || about.starts_with("node/");
+        ensure!(runs, "of {about} it says:{}", lines(&[own]));
+        Ok(())
+    })
+}
+
+/// Nothing is said of a cluster that has no fault, however slow its machines are.
+fn is_calm(stage: &mut Stage) -> anyhow::Result<()> {
+    let nothing: Act = |_| Ok(());
+    until(stage, SAID, nothing, |stage| {
+        let all = troubles(stage)?;
+        ensure!(all.is_empty(), "without a fault the list has:{}", lines(&all));
+        Ok(())
+    })
+}
+
+/// Looks until `look` has nothing against it; at `limit` the error is what it had last.
+fn until<T>(
+    stage: &mut Stage,
+    limit: Duration,
+    meanwhile: Act,
+    mut look: impl FnMut(&mut Stage) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let began = Instant::now();
+    loop {
+        match meanwhile(stage).and_then(|()| look(stage)) {
+            Ok(found) => return Ok(found),
+            Err(error) if began.elapsed() > limit => {
+                return Err(error.context(format!("waited {limit:?}")));
+            }
+            Err(_) => std::thread::park_timeout(PAUSE),
+        }
+    }
+}
+
+fn troubles(stage: &mut Stage) -> anyhow::Result<Vec<Value>> {
+    let list = stage.ask("GET", TROUBLES, &Value::Null)?;
+    list["items"].as_array().cloned().context("a list without items")
+}
+
+/// Of `node/n2` or `deployment/web`.
+fn path_of(about: &str) -> String {
+    let namespace = if about.starts_with("node/") { "kube-system" } else { "default" };
+    format!("/apis/podium.dev/v1/namespaces/{namespace}/troubles/{}", about.replace('/', "."))
+}
+
+fn names_all(stage: &Stage, case: &Case, trouble: &Value) -> anyhow::Result<()> {
+    for (field, names) in [("cause", case.cause), ("next", case.next)] {
+        let said = text(trouble, field);
+        if let Some(name) = names.iter().map(|it| stage.fill(it)).find(|it| !said.contains(it)) {
+            bail!("{field} does not name {name:?}: {said}");
+        }
+    }
+    Ok(())
+}
+
+/// All that the command prints, however it ends: its exit code says that something is wrong.
+fn why(stage: &Stage, about: &str) -> anyhow::Result<String> {
+    let program = std::env::var_os("PODIUM").context("PODIUM names the program (make sets it)")?;
+    let mut command = std::process::Command::new(program);
+    let output = command.args(stage.rig.podium_arguments(&["why", about])).output()?;
+    Ok(words(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat())))
+}
+
+/// However its lines are broken.
+fn words(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn text<'a>(trouble: &'a Value, field: &str) -> &'a str {
+    trouble[field].as_str().unwrap_or_default()
+}
+
+fn lines(troubles: &[Value]) -> String {
+    let line = |it: &Value| {
+        let [reason, cause, next] = ["reason", "cause", "next"].map(|field| text(it, field));
+        format!("\n   {} {reason}: {cause} {next}", text(&it["metadata"], "name"))
+    };
+    if troubles.is_empty() { " nothing".to_owned() } else { troubles.iter().map(line).collect() }
+}
+
+/// In the rig, and with real timings.
+fn seconds(case: &Case, told: &Told, factor: u32) -> [String; 2] {
+    let (real, bound) = if case.waits { (told.after / factor, "") } else { (told.after, "≤ ") };
+    let late = if real > PROMISED { " (late)" } else { "" };
+    [format!("{:.1}", told.after.as_secs_f64()), format!("{bound}{:.1}{late}", real.as_secs_f64())]
+}
+
+fn print(case: &Case, told: &Told, factor: u32) {
+    let [rig, real] = seconds(case, told, factor);
+    println!("   {}\n   {}", text(&told.trouble, "cause"), text(&told.trouble, "next"));
+    println!("   {} after {rig} s; with real timings: {real}", case.reason);
+}
+
+fn row(case: &Case, told: Option<&Told>, factor: u32) -> String {
+    let (name, reason) = (case.name.replace('-', " "), case.reason);
+    let Some(told) = told else { return format!("| {name} | `{reason}` | not said | | | |") };
+    let [cause, next] = ["cause", "next"].map(|it| text(&told.trouble, it).replace('|', "\\|"));
+    let [rig, real] = seconds(case, told, factor);
+    format!("| {name} | `{reason}` | {cause} | {next} | {rig} | {real} |")
+}

@@ -1,0 +1,135 @@
+//! Upgrades of a whole cluster that do not go smoothly: the version is bad, whoever leads loses its power at each step, or a version
+//! was missed. `make campaign ONLY=setbacks` runs them in turn; the simulator shows the same decisions for thousands of seeds.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use podium_image::derive::Change;
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::boot::{Firmware, OsImage};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, image};
+use podium_qemu_tests::versions::Next;
+
+/// With how many machines each.
+const CASES: [(u16, Scenario); 3] = [
+    (5, ("a bad version reaches one machine of five", a_bad_version_reaches_one_machine)),
+    (3, ("an upgrade whose leader dies at each step completes", the_leader_dies_at_each_step)),
+    (1, ("who leaves a version out keeps its data", a_version_is_left_out)),
+];
+
+/// Of real machines.
+const LIMIT: Duration = Duration::from_secs(300);
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+/// Pods that take their time to leave, so that this is a step at which something can happen.
+const SLOW_TO_LEAVE: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: slow}
+spec:
+  replicas: 3
+  selector: {matchLabels: {app: slow}}
+  template:
+    metadata: {labels: {app: slow}}
+    spec:
+      terminationGracePeriodSeconds: 5
+      containers:
+      - {name: shell, image: busybox, imagePullPolicy: IfNotPresent, command: [sleep, '1000000']}
+";
+
+/// Has upgrades go wrong.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// The first case. They begin anew behind the last.
+    #[arg(long, default_value_t = 0)]
+    first: usize,
+    /// How many.
+    #[arg(long, default_value_t = CASES.len())]
+    cases: usize,
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let Arguments { first, cases } = arguments;
+    for (machines, scenario) in CASES.into_iter().cycle().skip(first).take(cases) {
+        let options = blank(&format!("setbacks-{machines}"))?;
+        let mut rig = Rig::boot(&ClusterOptions { machines, firmware: Firmware::Uefi, ..options })?;
+        rig.wait_blessed(&first_version()?)?;
+        rig.run(&[scenario])?;
+    }
+    Ok(())
+}
+
+fn a_bad_version_reaches_one_machine(rig: &mut Rig) -> anyhow::Result<()> {
+    let panics = Change { command_line: "rdinit=/none panic=1".to_owned(), ..Change::default() };
+    offer(rig, panics)?;
+    let status = rig.follow_upgrade(rig.cluster.patient(LIMIT), |_, _| Ok(()))?;
+    println!("{}", status["failed"]);
+    let mut rebooted = Vec::new();
+    for machine in rig.cluster.on() {
+        if !rig.cluster.machine(machine).resets()?.is_empty() {
+            rebooted.push(machine_name(machine));
+        }
+    }
+    let named = status["failed"]["machine"].as_str().unwrap_or_default();
+    ensure!(rebooted == [named], "{rebooted:?} have rebooted: {status}");
+    all_serve(rig, &first_version()?)
+}
+
+fn the_leader_dies_at_each_step(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.apply(SLOW_TO_LEAVE)?;
+    rig.kubectl.run(&["rollout", "status", "deployment/slow", POD_LIMIT])?;
+    let next = offer(rig, Change::default())?;
+    let mut unseen = vec![" gets ", "pods leave ", " boots "];
+    let steps = unseen.clone();
+    let status = rig.follow_upgrade(rig.cluster.patient(LIMIT), |rig, step| {
+        // That it waits for the one whose power was cut is no step.
+        if !steps.iter().any(|words| step.contains(words)) {
+            return Ok(());
+        }
+        unseen.retain(|words| !step.contains(words));
+        let leader = rig.leader()?;
+        println!("{} leads, and loses its power", machine_name(leader));
+        rig.cluster.inject(&Fault::PowerOff(leader))?;
+        rig.cluster.inject(&Fault::PowerOn(leader))
+    })?;
+    ensure!(status["failed"].is_null(), "{status}");
+    ensure!(unseen.is_empty(), "no leader has died at {unseen:?}");
+    all_serve(rig, &next.version)?;
+    rig.kubectl.run(&["rollout", "status", "deployment/slow", POD_LIMIT]).map(drop)
+}
+
+fn a_version_is_left_out(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: old}, data: {since: long}}")?;
+    let before = rig.list(CONFIG_MAPS)?;
+    let later = Next::second_after(&OsImage::open(&image()?)?)?;
+    later.hand_over(rig, 0)?;
+    later.ask(rig)?;
+    all_serve(rig, &later.version)?;
+    let after = rig.list(CONFIG_MAPS)?;
+    ensure!(before == after, "{before:?}\nbecame\n{after:?}");
+    Ok(())
+}
+
+fn first_version() -> anyhow::Result<String> {
+    Ok(OsImage::open(&image()?)?.version()?.to_string())
+}
+
+fn offer(rig: &mut Rig, change: Change) -> anyhow::Result<Next> {
+    let next = Next::changed(&OsImage::open(&image()?)?, change)?;
+    next.hand_over(rig, 0)?;
+    next.ask(rig)?;
+    Ok(next)
+}
+
+/// All machines have this version, and take pods.
+fn all_serve(rig: &mut Rig, version: &str) -> anyhow::Result<()> {
+    rig.wait_blessed(version)?;
+    rig.wait_ready()?;
+    rig.until("no node to be cordoned", |rig| {
+        let nodes = rig.list("/api/v1/nodes")?;
+        Ok(nodes.iter().all(|node| node["spec"]["unschedulable"] != true).then_some(()))
+    })
+}

@@ -1,0 +1,89 @@
+//! An attack on a machine from within: pods that babble, and pods that take all they can get. Everybody else goes on.
+//! `make campaign ONLY=attack` runs it; what each limit does has a test of its own beside it.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::links::machine_name;
+use podium_local_cluster::registry::content::static_bash;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, frozen};
+
+mod pods;
+
+use pods::{ATTACKERS, BABBLE, BABBLER, bystander};
+
+const MACHINES: [u16; 3] = [0, 1, 2];
+
+/// What must be after the attack as it was before: the `node` process of each machine, and each bystander's container.
+type Lives = BTreeMap<String, String>;
+
+fn lives(rig: &Rig) -> anyhow::Result<Lives> {
+    let mut lives = Lives::new();
+    for name in MACHINES.map(machine_name) {
+        let pod = format!("bystander-{name}");
+        let node = rig.kubectl.run(&["exec", &pod, "--", "pidof", "node"])?;
+        lives.insert(format!("node on {name}"), node);
+        let container = "jsonpath={.status.containerStatuses[0].containerID}";
+        lives.insert(pod.clone(), rig.kubectl.run(&["get", "pod", &pod, "-o", container])?);
+    }
+    Ok(lives)
+}
+
+fn bystanders_come_to_run(rig: &mut Rig) -> anyhow::Result<()> {
+    for name in MACHINES.map(machine_name) {
+        rig.apply(&bystander(&name))?;
+    }
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pods", "--all", POD_LIMIT]).map(drop)
+}
+
+fn pods_that_take_all_they_can_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
+    let before = lives(rig)?;
+    rig.apply(ATTACKERS)?;
+    // Each says when it has done its worst, or is ended for it.
+    for pod in ["forks", "memory", "disk", "hosts"] {
+        rig.until(&format!("{pod} to be at its end"), |rig| {
+            let phase = rig.kubectl.run(&["get", "pod", pod, "-o", "jsonpath={.status.phase}"])?;
+            let log = rig.kubectl.run(&["logs", pod, "--tail=1"]).unwrap_or_default();
+            Ok((phase == "Failed" || log.contains("the worst is done")).then_some(()))
+        })?;
+    }
+    rig.wait_for_ready(&MACHINES)?;
+    let after = lives(rig)?;
+    ensure!(before == after, "{before:?}\nbecame\n{after:?}");
+    // A machine that is full of processes starts and ends pods all the same.
+    rig.kubectl.run(&["delete", "pod", "-l", "side=attacker", POD_LIMIT])?;
+    rig.apply(&bystander(&machine_name(0)).replace("bystander-", "after-"))?;
+    let after = format!("pod/after-{}", machine_name(0));
+    rig.kubectl.run(&["wait", "--for=condition=Ready", &after, POD_LIMIT]).map(drop)
+}
+
+/// The ports that the host cannot reach. `vm::three` tests the other ports with unauthenticated clients.
+fn random_datagrams_and_names_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
+    let bash = static_bash(&rig.cluster.layout().cache())?;
+    rig.cluster.registry().context("no registry")?.push(&bash)?;
+    rig.apply(BABBLER)?;
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/babbler", POD_LIMIT])?;
+    let babbler = rig.harms_nobody(|rig, until| {
+        let seconds = until.saturating_duration_since(Instant::now()).as_secs().to_string();
+        let (kubectl, victim) = (rig.kubectl.clone(), rig.cluster.address(0).to_string());
+        Ok(std::thread::spawn(move || {
+            kubectl.run(&["exec", "babbler", "--", "bash", "-c", BABBLE, &victim, &seconds])
+        }))
+    })?;
+    let rounds: u32 = babbler.join().ok().context("it has panicked")??.trim().parse()?;
+    println!("each port was sent random bytes {rounds} times");
+    ensure!(rounds > 0, "nothing was sent");
+    let name = "kubernetes.default.svc.cluster.local";
+    let asks = format!("bystander-{}", machine_name(1));
+    rig.kubectl.run(&["exec", &asks, "--", "nslookup", "-type=a", name]).map(drop)
+}
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let scenarios: [Scenario; 3] = [
+        ("bystanders come to run", bystanders_come_to_run),
+        ("random datagrams and names harm nobody", random_datagrams_and_names_harm_nobody),
+        ("pods that take all they can harm nobody", pods_that_take_all_they_can_harm_nobody),
+    ];
+    Rig::thaw(&frozen("attack")?, 3)?.run(&scenarios)
+}

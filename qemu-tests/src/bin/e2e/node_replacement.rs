@@ -1,0 +1,137 @@
+//! Five machines that come and go while clients write and read: any two are off, each is destroyed and replaced by a blank one, and
+//! then three are destroyed at once. `make campaign ONLY=turnover` runs it, for half an hour; `vm::recovery` shows as much of three
+//! machines in `make long`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::linearizability;
+use podium_qemu_tests::register_clients::{Clients, Load};
+use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
+
+const ALL: [u16; 5] = [0, 1, 2, 3, 4];
+const MEMORY_MEBIBYTES: u32 = 256;
+/// Each two stand beside each other once.
+const WALK: [u16; 11] = [0, 1, 2, 3, 4, 0, 2, 4, 1, 3, 0];
+
+/// At two machines, so that emulated ones have processors left to boot.
+const LOAD: Load = Load { writers: 1, readers: 1, registers: 3 };
+/// Before and after whatever happens.
+const WRITES: u64 = 30;
+/// A voter that is away for less than ten minutes keeps its seat.
+const SEAT_KEPT: Duration = Duration::from_secs(540);
+
+const SCENARIOS: [Scenario; 4] = [
+    ("any two of five machines may be off", any_two_may_be_off),
+    ("four are destroyed in turn, and blank ones vote for them", four_are_replaced_in_turn),
+    ("the fifth is replaced without a command", the_fifth_is_replaced_without_a_command),
+    ("three are destroyed, and one command has the others go on", three_are_destroyed_at_once),
+];
+
+fn all_but(off: &[u16]) -> Vec<u16> {
+    ALL.into_iter().filter(|machine| !off.contains(machine)).collect()
+}
+
+/// Does something to these machines while clients write and read at two others. Says how many writes were not answered, and fails
+/// if an answer was not true.
+fn under_clients(
+    rig: &mut Rig,
+    machines: &[u16],
+    work: impl FnOnce(&mut Rig) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let clients = Clients::start(&mut rig.cluster, &all_but(machines)[..2], LOAD)?;
+    clients.wait_for_writes(WRITES, PATIENCE)?;
+    work(rig)?;
+    clients.wait_for_writes(WRITES, PATIENCE).context("nothing is written any more")?;
+    let done = clients.stop()?;
+    let failed = done.iter().filter(|operation| operation.answered.is_none()).count();
+    let names: Vec<String> = machines.iter().copied().map(machine_name).collect();
+    println!(
+        "{}: {failed} writes failed of {} operations, longest gap between writes {:.1}s",
+        names.join(" and "),
+        done.len(),
+        linearizability::longest_gap(&done).as_secs_f64()
+    );
+    Ok(linearizability::check(&done)?)
+}
+
+fn any_two_may_be_off(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.wait_for_voters(&ALL)?;
+    rig.cluster.inject(&Fault::PowerOff(WALK[0]))?;
+    rig.wait_for_answers(&all_but(&WALK[..1]))?;
+    for pair in WALK.windows(2) {
+        under_clients(rig, pair, |rig| rig.cluster.inject(&Fault::PowerOff(pair[1])))?;
+        rig.cluster.inject(&Fault::PowerOn(pair[0]))?;
+        rig.wait_for_answers(&all_but(&pair[1..]))?;
+    }
+    rig.cluster.power_on()?;
+    rig.wait_for_answers(&ALL)
+}
+
+/// Destroys a machine and waits until a blank one votes in its place. What was written before is there.
+fn replace(
+    rig: &mut Rig,
+    machine: u16,
+    vote: fn(&mut Rig, u16) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let (name, begun) = (format!("before-{}", machine_name(machine)), Instant::now());
+    rig.until("a write", |rig| Ok(rig.write(machine, &name)?.then_some(())))?;
+    under_clients(rig, &[machine], |rig| {
+        rig.cluster.inject(&Fault::PowerOff(machine))?;
+        rig.replace(machine)?;
+        vote(rig, machine)?;
+        rig.wait_for_voters(&ALL)
+    })?;
+    println!("five vote again after {:.0}s", begun.elapsed().as_secs_f64());
+    rig.wait_for_answers(&ALL)?;
+    let there = rig.written(machine)?;
+    ensure!(there.contains(&name), "{name} is lost: {there:?}");
+    Ok(())
+}
+
+fn four_are_replaced_in_turn(rig: &mut Rig) -> anyhow::Result<()> {
+    ALL[..4].iter().try_for_each(|machine| replace(rig, *machine, Rig::promote))
+}
+
+fn the_fifth_is_replaced_without_a_command(rig: &mut Rig) -> anyhow::Result<()> {
+    replace(rig, ALL[4], |rig, machine| {
+        let name = machine_name(machine);
+        rig.throughout(SEAT_KEPT, |rig| {
+            let votes = rig.voters().is_ok_and(|voters| voters.contains(&name));
+            ensure!(!votes, "{name} did not wait for the machine before it");
+            Ok(())
+        })
+    })
+}
+
+fn three_are_destroyed_at_once(rig: &mut Rig) -> anyhow::Result<()> {
+    let (left, lost) = ALL.split_at(2);
+    // Whoever goes on has it then.
+    let known = rig.written(left[0])?;
+    ensure!(rig.written(left[1])? == known, "two machines have not the same");
+    for machine in lost {
+        rig.cluster.inject(&Fault::PowerOff(*machine))?;
+    }
+    let survivor = rig.recover(left)?;
+    let there = rig.written(survivor)?;
+    let gone: Vec<&String> = known.difference(&there).collect();
+    ensure!(gone.is_empty(), "{gone:?} are lost");
+    lost.iter().try_for_each(|machine| rig.replace(*machine))?;
+    rig.wait_ready()?;
+    rig.wait_for_voters(&ALL)?;
+    rig.wait_for_answers(&ALL)
+}
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let options = ClusterOptions {
+        machines: 5,
+        expect: Some(5),
+        memory_mebibytes: MEMORY_MEBIBYTES,
+        registry: false,
+        ..blank("turnover")?
+    };
+    Rig::boot(&options)?.run(&SCENARIOS)
+}

@@ -1,0 +1,22 @@
+//! Years and enemies, where it takes more machines or more time than `vm::years` has. `make campaign ONLY=years` runs it.
+
+mod backup;
+mod certificates;
+mod joining;
+mod pod_cidr_growth;
+mod slow_disks;
+
+use podium_qemu_tests::suite;
+
+pub(crate) fn run(wanted: &[String]) -> anyhow::Result<()> {
+    suite::run(
+        wanted,
+        &[
+            backup::STORIES,
+            joining::STORIES,
+            certificates::STORIES,
+            slow_disks::STORIES,
+            pod_cidr_growth::STORIES,
+        ],
+    )
+}

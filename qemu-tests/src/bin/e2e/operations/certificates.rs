@@ -1,0 +1,12 @@
+//! Keys that are replaced under load, and five years on the rig's clock.
+
+mod clients;
+mod expiry;
+mod rotation;
+
+use podium_qemu_tests::suite::Story;
+
+pub(crate) const STORIES: &[Story] = &[
+    ("keys_are_rotated_under_writers_and_readers", rotation::story),
+    ("three_years_without_a_restart_and_two_years_off", expiry::story),
+];

@@ -1,0 +1,150 @@
+//! A voter and a worker whose time server moves on week by week; then they are off for two years.
+//!
+//! A machine whose clock has jumped asks again at once, so only the first week takes up to a minute. The clients are on the host,
+//! and check certificates by the rig's time.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use jiff::Timestamp;
+use podium_local_cluster::fault::Fault;
+use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
+use serde_json::{Value, json};
+
+use super::clients::{Client, MAPS, start_pod};
+
+const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+const WEEKS_ON: u32 = 156;
+const WEEKS_OFF: u32 = 105;
+/// The pod's program reads its token again when that has only so many weeks left.
+const REREAD: u32 = 3;
+
+const YEARLY: &str = "
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: yearly}
+spec:
+  schedule: '0 0 1 1 *'
+  jobTemplate:
+    spec:
+      template:
+        spec:
+          restartPolicy: Never
+          containers: [{name: it, image: busybox, imagePullPolicy: IfNotPresent, command: ['true']}]
+";
+
+pub(super) fn story() -> anyhow::Result<()> {
+    let mut rig = Rig::boot(&blank("years-ageing")?.with_workers(1))?;
+    start_pod(&mut rig, "n2")?;
+    rig.apply(YEARLY)?;
+    let old = [Client::administrator(&rig)?, Client::person(&Client::add_person(&rig)?)?];
+    let boots = |rig: &Rig| rig.field("default", "nodes", ".items[*].status.nodeInfo.bootID");
+    let before = boots(&rig)?;
+    week_by_week(&mut rig, &old)?;
+    all_connect(&mut rig, &old, WEEKS_ON)?;
+    ensure!(boots(&rig)? == before, "a machine has booted");
+    let restarts =
+        rig.field("default", "pod/holder", ".status.containerStatuses[0].restartCount")?;
+    ensure!(restarts == "0", "the pod has begun anew {restarts} times");
+
+    let weeks = WEEKS_ON + WEEKS_OFF;
+    rig.cut_all_power()?;
+    set_week(&mut rig, weeks)?;
+    let begun = Instant::now();
+    rig.cluster.inject(&Fault::PowerOn(0))?;
+    let at = (rig.cluster.api_address(0), WEEK * weeks);
+    for client in &old {
+        rig.until(client.name, |_| client.ask(at, &format!("GET {MAPS}"), &Value::Null).map(Some))?;
+    }
+    println!("two years off: people get in after {:.1}s", begun.elapsed().as_secs_f64());
+    // The worker misses more authorities than a chain reaches back.
+    for _ in 0..5 {
+        rig.podium(&["rotate", "authority", "--now"])?;
+    }
+    rig.podium(&["rotate", "tokens", "--now"])?;
+    rig.cluster.forget_authority();
+    rig.cluster.inject(&Fault::PowerOn(1))?;
+    rig.wait_ready()?;
+    start_pod(&mut rig, "n2")?;
+    let administrator = Client::administrator(&rig)?;
+    all_connect(&mut rig, &[administrator], weeks)?;
+    rig.cluster.wait_served(1, PATIENCE)?;
+    println!("and five authorities later all connect, after {:.1}s", begun.elapsed().as_secs_f64());
+    Ok(())
+}
+
+fn week_by_week(rig: &mut Rig, old: &[Client; 2]) -> anyhow::Result<()> {
+    let (server, mut pod) = (rig.cluster.api_address(0), Client::pod(&rig.kubectl)?);
+    let (mut signers, begun) = (BTreeSet::new(), Instant::now());
+    set_week(rig, 1)?;
+    for week in 1..=WEEKS_ON {
+        let at = (server, WEEK * week);
+        let waited = Instant::now();
+        while clock(&old[0], at)? < Timestamp::now() + (WEEK * week - WEEK / 2) {
+            ensure!(waited.elapsed() < PATIENCE, "the voter does not learn of week {week}");
+            std::thread::park_timeout(Duration::from_millis(40));
+        }
+        // The next week comes while this one is tried.
+        set_week(rig, WEEKS_ON.min(week + 1))?;
+        let soon = Timestamp::now() + WEEK * (week + REREAD);
+        let is_ending = pod.ends()? < soon;
+        if is_ending {
+            // Its node looks at the date every ten seconds, which are many weeks here.
+            pod = rig.until("the pod to have a newer token", |rig| {
+                let pod = Client::pod(&rig.kubectl)?;
+                Ok((pod.ends()? >= soon).then_some(pod))
+            })?;
+        }
+        if is_ending || week == 1 || week == WEEKS_ON {
+            let keys = old[0].ask(at, "GET /openid/v1/jwks", &Value::Null)?;
+            signers.insert(keys["keys"][0]["kid"].to_string());
+        }
+        for client in old.iter().chain([&pod]) {
+            let map = json!({"metadata": {"name": format!("{}-{week}", client.name)}});
+            client
+                .ask(at, &format!("POST {MAPS}"), &map)
+                .with_context(|| format!("week {week}"))?;
+        }
+    }
+    let seconds = begun.elapsed().as_secs_f64();
+    println!(
+        "{WEEKS_ON} weeks in {seconds:.0}s: 0 refused, {} keys have signed tokens",
+        signers.len()
+    );
+    ensure!(signers.len() > 1, "the key for tokens is the first still");
+    Ok(())
+}
+
+/// These, the pod and its node get in; and the CronJob has run this year.
+fn all_connect(rig: &mut Rig, clients: &[Client], weeks: u32) -> anyhow::Result<()> {
+    let at = (rig.cluster.api_address(0), WEEK * weeks);
+    for client in clients {
+        client.write(at, &format!("{}-after-{weeks}", client.name))?;
+    }
+    rig.until("the pod's token", |rig| {
+        Client::pod(&rig.kubectl)?
+            .ask(at, &format!("GET {MAPS}/kube-root-ca.crt"), &Value::Null)
+            .map(Some)
+    })?;
+    rig.until("the worker's credential", |rig| {
+        Client::node(&rig.kubectl)?.ask(at, "GET /api/v1/nodes/n2", &Value::Null).map(Some)
+    })?;
+    let year = clock(&clients[0], at)?.strftime("%Y-").to_string();
+    rig.until("this year's Job", |rig| {
+        let last = rig.field("default", "cronjob/yearly", ".status.lastScheduleTime")?;
+        Ok(last.starts_with(&year).then_some(()))
+    })?;
+    rig.wait_for_ready(&[0, 1])
+}
+
+fn set_week(rig: &mut Rig, week: u32) -> anyhow::Result<()> {
+    rig.cluster.inject(&Fault::Time(Some(i64::try_from((WEEK * week).as_millis())?)))
+}
+
+/// The voter's.
+fn clock(client: &Client, at: (std::net::SocketAddr, Duration)) -> anyhow::Result<Timestamp> {
+    let map = json!({"metadata": {"name": "clock"}});
+    let made = client.ask(at, &format!("POST {MAPS}?dryRun=All"), &map)?;
+    Ok(made["metadata"]["creationTimestamp"].as_str().context("no time")?.parse()?)
+}

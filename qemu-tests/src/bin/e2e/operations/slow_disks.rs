@@ -1,0 +1,121 @@
+//! Poor disks: little is written to them, and voters step back from those that die. The stolen one is a story of `metal`, which has
+//! the image for a TPM.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
+use podium_local_cluster::vm::Vm;
+use podium_qemu_tests::scenario::{Rig, blank, client_on};
+use podium_qemu_tests::suite::{Story, print_time};
+
+pub(crate) const STORIES: &[Story] = &[
+    ("idle_machines_write_next_to_nothing", idle_machines_write_next_to_nothing),
+    ("voters_with_dying_disks_step_back_and_say_so", voters_with_dying_disks_step_back_and_say_so),
+];
+
+const BYTES_A_DAY: u64 = 10_000_000;
+/// What a boot has begun is over by then: ext4 has cleared its tables, and the store has given up the history of it.
+const SETTLES: Duration = Duration::from_secs(600);
+
+/// A voter, and a worker with a pod. `PODIUM_IDLE_SECONDS` says for how long, if it is to see more than what happens each minute.
+fn idle_machines_write_next_to_nothing() -> anyhow::Result<()> {
+    let seconds = std::env::var("PODIUM_IDLE_SECONDS").map_or(Ok(70), |it| it.parse::<u64>())?;
+    let (span, budget) = (Duration::from_secs(seconds), BYTES_A_DAY * seconds / 86_400);
+    let mut rig = Rig::boot(&blank("years-idle")?.with_workers(1))?;
+    rig.apply(&client_on("client", "n2"))?;
+    rig.wait_for_pods("default", &["client"])?;
+    let written = |rig: &mut Rig| {
+        let machines = rig.cluster.machines().iter_mut();
+        machines.map(Vm::written_bytes).collect::<anyhow::Result<Vec<u64>>>()
+    };
+    let begun = Instant::now();
+    let (mut since, mut before) = (begun, written(&mut rig)?);
+    loop {
+        std::thread::park_timeout(Duration::from_secs(1));
+        let now = written(&mut rig)?;
+        let bytes: Vec<u64> = now.iter().zip(&before).map(|(now, before)| now - before).collect();
+        if bytes.iter().any(|it| *it > budget) {
+            ensure!(begun.elapsed() < SETTLES, "still {bytes:?} bytes in {:?}", since.elapsed());
+            (since, before) = (Instant::now(), now);
+        } else if since.elapsed() >= span {
+            ensure!(now.iter().all(|it| *it > 0), "nothing is counted");
+            let after = (since - begun).as_secs();
+            println!(
+                "from {after}s after the pod's start, voter and worker write {bytes:?} bytes in {seconds}s"
+            );
+            return Ok(());
+        }
+    }
+}
+
+/// Three voters and one machine to spare. The first whose disk dies gives it its seat; the second finds nobody, and the cluster goes on.
+fn voters_with_dying_disks_step_back_and_say_so() -> anyhow::Result<()> {
+    let mut rig = Rig::boot(&ClusterOptions { machines: 4, ..blank("years-dying")? })?;
+    let told = a_slow_leader_gives_up_lead_and_seat(&mut rig)
+        .and_then(|gone| a_leader_whose_disk_fails_says_so_at_last(&mut rig, gone));
+    told.with_context(|| rig.cluster.consoles())
+}
+
+fn a_slow_leader_gives_up_lead_and_seat(rig: &mut Rig) -> anyhow::Result<u16> {
+    let victim = rig.leader()?;
+    let others: Vec<u16> = (0..4).filter(|it| *it != victim).collect();
+    let voters = rig.voters()?;
+    let witness = others.iter().find(|it| voters.contains(&machine_name(**it)));
+    let witness = *witness.context("no other voter")?;
+    rig.cluster.inject(&Fault::SlowDisk(victim, Some(1)))?;
+    let (begun, mut count) = (Instant::now(), 0);
+    rig.until("the slow disk to be taken for dying", |rig| {
+        // More than the disk takes until the next look, so that it is never at rest.
+        for _ in 0..3 {
+            count += 1;
+            rig.write(witness, &format!("busy-{count}"))?;
+        }
+        says(rig, witness, victim, "StaysSlow")
+    })?;
+    print_time(rig, "a disk that stays slow is told", begun);
+    rig.cluster.inject(&Fault::SlowDisk(victim, None))?;
+    rig.wait_for_voters(&others)?;
+    print_time(rig, "another has its seat", begun);
+    ensure!(rig.leader()? != victim, "it leads still");
+    // It has begun anew as a worker, and its disk is quick again.
+    says(rig, witness, victim, "StaysSlow")?.context("it has forgotten its disk")?;
+    Ok(victim)
+}
+
+fn a_leader_whose_disk_fails_says_so_at_last(rig: &mut Rig, gone: u16) -> anyhow::Result<()> {
+    let victim = rig.leader()?;
+    let witness = (0..4).find(|it| ![victim, gone].contains(it)).context("no other voter")?;
+    let node = machine_name(victim);
+    rig.apply(&format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: vandal, namespace: kube-system}}, spec: {{nodeName: {node},
+          volumes: [{{name: sys, hostPath: {{path: /sys}}}}],
+          containers: [{{name: shell, image: busybox, command: [sleep, '1000000'], securityContext: {{privileged: true}},
+            volumeMounts: [{{name: sys, mountPath: /host}}]}}]}}}}"
+    ))?;
+    rig.wait_for_pods("kube-system", &["vandal"])?;
+    // What ext4 does when the disk fails it. The answer may go with the node.
+    let script = "for it in /host/fs/ext4/vd*; do echo dying > $it/trigger_fs_error; done";
+    let (broken, begun) = (rig.shell("kube-system", "vandal", script), Instant::now());
+    let told = rig.until("its last words", |rig| {
+        rig.write(witness, &format!("after-{}", begun.elapsed().as_millis()))?;
+        says(rig, witness, victim, "Errors")
+    });
+    told.with_context(|| format!("the script: {broken:?}"))?;
+    print_time(rig, "a disk that fails is told", begun);
+    rig.until("a write", |rig| Ok(rig.write(witness, "goes-on")?.then_some(())))?;
+    let kubectl = rig.kubectl_of(witness)?;
+    let troubles = kubectl.run(&["get", "troubles", "--all-namespaces", "--output=json"])?;
+    ensure!(troubles.contains("does not take what the store writes"), "{troubles}");
+    Ok(())
+}
+
+/// Whether a machine's Node says that its disk is dying, for this reason.
+fn says(rig: &mut Rig, witness: u16, machine: u16, reason: &str) -> anyhow::Result<Option<()>> {
+    let path = format!("/api/v1/nodes/{}", machine_name(machine));
+    let node = rig.cluster.api_of(witness)?.get(&path)?.json()?;
+    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+    Ok(conditions.any(|it| it["type"] == "DiskFailing" && it["reason"] == reason).then_some(()))
+}

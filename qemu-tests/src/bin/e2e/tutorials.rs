@@ -1,0 +1,162 @@
+//! The manifests of `docs/tutorials.md`, which others have written, on the shipped image. `make campaign ONLY=tutorials` runs it.
+
+mod images;
+
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::debian;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, project};
+
+const TUTORIALS: [Scenario; 4] = [
+    ("guestbook", followers_have_what_a_guest_wrote),
+    ("logs", a_new_pods_line_reaches_the_collector),
+    ("database", rows_outlive_the_leader_and_its_disk),
+    ("batch", the_job_computes_pi),
+];
+
+/// Makes the tutorials' images, and tries the tutorials.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// Only writes the images, for `podium up --image-archive`.
+    #[arg(long)]
+    images: bool,
+    /// Only these tutorials.
+    #[arg(long, value_delimiter = ',', value_parser = TUTORIALS.map(|(name, _)| name))]
+    only: Vec<String>,
+    /// On how many machines.
+    #[arg(long, default_value_t = 1)]
+    nodes: u16,
+}
+
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
+    let Arguments { images, only, nodes } = arguments;
+    let archives = images::write()?;
+    if images {
+        for archive in archives {
+            println!("--image-archive={}", archive.canonicalize()?.display());
+        }
+        return Ok(());
+    }
+    let mut sums = Command::new("sha256sum");
+    sums.args(["--check", "SHA256SUMS"])
+        .current_dir(project().join("qemu-tests/fixtures/tutorials"));
+    debian::run(sums).context("a manifest is not as its authors wrote it")?;
+    let mut options = blank("tutorials")?;
+    // The guestbook and the shipper ask for 800 MiB, and the database does not say what it takes.
+    (options.machines, options.memory_mebibytes) = (nodes, 1536);
+    options.application.image_archives = archives;
+    let mut chosen = TUTORIALS.to_vec();
+    chosen.retain(|(name, _)| only.is_empty() || only.iter().any(|it| it == name));
+    Rig::boot(&options)?.run(&chosen)
+}
+
+fn followers_have_what_a_guest_wrote(rig: &mut Rig) -> anyhow::Result<()> {
+    apply(rig, "guestbook")?;
+    for (name, replicas) in [("redis-master", 1), ("redis-slave", 2), ("frontend", 3)] {
+        wait_for_replicas(rig, &format!("rc/{name}"), replicas)?;
+    }
+    let wget = "exec rc/redis-master -- wget -qO-";
+    // The manifests have no probes: a pod is ready before it listens.
+    until_printed(rig, &format!("{wget} --post-data entry=Kilroy http://frontend"), "Guestbook")?;
+    for pod in pods(rig, "role=slave", 2)? {
+        until_printed(rig, &format!("exec {pod} -- redis-cli lrange entries 0 -1"), "Kilroy")?;
+    }
+    until_printed(rig, &format!("{wget} http://frontend"), "<p>Kilroy</p>")
+}
+
+fn a_new_pods_line_reaches_the_collector(rig: &mut Rig) -> anyhow::Result<()> {
+    apply(rig, "ours")?;
+    apply(rig, "logs")?;
+    kubectl(rig, &format!("-n kube-system rollout status ds/fluentd-es-v3.1.0 {POD_LIMIT}"))?;
+    for node in rig.ready_nodes()? {
+        let there = format!(r#"--restart=Never --overrides={{"spec":{{"nodeName":"{node}"}}}}"#);
+        kubectl(rig, &format!("run on-{node} --image=busybox {there} -- echo ahoy"))?;
+        let lines =
+            format!("-n kube-system exec collector -- grep default_on-{node}_ /tmp/all.log");
+        until_printed(rig, &lines, "stdout F ahoy")?;
+    }
+    Ok(())
+}
+
+fn rows_outlive_the_leader_and_its_disk(rig: &mut Rig) -> anyhow::Result<()> {
+    apply(rig, "database")?;
+    // One after the other, and each may take minutes on a busy host.
+    for number in 0..3 {
+        for state in ["Running", "1/1"] {
+            until_printed(rig, &format!("get pod patronidemo-{number}"), state)?;
+        }
+    }
+    write(rig, "create table if not exists notes (number int primary key)")?;
+    write(rig, "insert into notes values (1) on conflict do nothing")?;
+    all_have(rig, "1\n")?;
+    let leader = |rig: &Rig| anyhow::Ok(pods(rig, "application=patroni,role=master", 1)?.concat());
+    let first = leader(rig)?;
+    kubectl(rig, &format!("delete {first}"))?;
+    rig.until("another leader", |rig| Ok((leader(rig)? != first).then_some(())))?;
+    write(rig, "insert into notes values (2) on conflict do nothing")?;
+    all_have(rig, "1\n2\n")
+}
+
+/// Through the Service whose Endpoints Patroni writes. The statement may be run twice.
+fn write(rig: &mut Rig, statement: &str) -> anyhow::Result<()> {
+    rig.until(statement, |rig| sql(rig, "patronidemo", statement).map(Some)).map(drop)
+}
+
+/// Each pod, and the Service of the replicas.
+fn all_have(rig: &mut Rig, rows: &str) -> anyhow::Result<()> {
+    rig.until("the rows on all servers", |rig| {
+        let addresses =
+            kubectl(rig, "get pods -l application=patroni -o jsonpath={.items[*].status.podIP}")?;
+        ensure!(addresses.split_whitespace().count() == 3, "there are only {addresses}");
+        for host in addresses.split_whitespace().chain(["patronidemo-repl"]) {
+            let has = sql(rig, host, "select number from notes order by number")?;
+            ensure!(has == rows, "{host} has {has:?}");
+        }
+        Ok(Some(()))
+    })
+}
+
+fn sql(rig: &Rig, host: &str, statement: &str) -> anyhow::Result<String> {
+    let server = format!("host={host} connect_timeout=10");
+    rig.kubectl.run(&["exec", "patronidemo-2", "--", "psql", "-d", &server, "-Atc", statement])
+}
+
+fn the_job_computes_pi(rig: &mut Rig) -> anyhow::Result<()> {
+    apply(rig, "batch")?;
+    kubectl(rig, &format!("wait job/pi --for=condition=Complete {POD_LIMIT}"))?;
+    let printed = kubectl(rig, "logs job/pi")?;
+    let decimals = printed.trim().strip_prefix("3.").unwrap_or_default();
+    // Six nines begin at the 762nd place.
+    ensure!(decimals.len() == 1999 && decimals.find("999999") == Some(761), "not pi: {printed}");
+    Ok(())
+}
+
+fn apply(rig: &Rig, folder: &str) -> anyhow::Result<()> {
+    let folder = project().join("qemu-tests/fixtures/tutorials").join(folder);
+    rig.kubectl.run(&["apply", "-f", &folder.display().to_string()]).map(drop)
+}
+
+fn wait_for_replicas(rig: &Rig, workload: &str, replicas: u32) -> anyhow::Result<()> {
+    let ready = format!("--for=jsonpath={{.status.readyReplicas}}={replicas}");
+    kubectl(rig, &format!("wait {workload} {ready} {POD_LIMIT}")).map(drop)
+}
+
+/// The pods with these labels, of which there must be so many.
+fn pods(rig: &Rig, labels: &str, count: usize) -> anyhow::Result<Vec<String>> {
+    let names = kubectl(rig, &format!("get pods -o name -l {labels}"))?;
+    ensure!(names.lines().count() == count, "not {count} pods have {labels}: {names}");
+    Ok(names.lines().map(str::to_owned).collect())
+}
+
+fn until_printed(rig: &mut Rig, command: &str, text: &str) -> anyhow::Result<()> {
+    rig.until(text, |rig| {
+        let printed = kubectl(rig, command)?;
+        ensure!(printed.contains(text), "{command}: {printed}");
+        Ok(Some(()))
+    })
+}
+
+fn kubectl(rig: &Rig, command: &str) -> anyhow::Result<String> {
+    rig.kubectl.run(&command.split(' ').collect::<Vec<_>>())
+}

@@ -1,0 +1,115 @@
+//! The images that the tutorials' manifests name, made from Debian's packages and the files in `images/`.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use podium_local_cluster::debian;
+use podium_local_cluster::registry::content::busybox_and_libraries;
+use podium_qemu_tests::scenario::project;
+
+/// Lists are words with spaces between them.
+struct Recipe {
+    /// Of its archive, and of its folder in `images/`.
+    name: &'static str,
+    /// What the manifest calls it.
+    reference: &'static str,
+    /// Besides [`LIBRARIES`].
+    packages: &'static str,
+    /// What it has of them besides their libraries.
+    paths: &'static str,
+    /// What it has of its folder in `images/`.
+    ours: &'static str,
+    command: &'static str,
+}
+
+/// What most of the programs load.
+const LIBRARIES: &str = "libc6 libcap2 libgcc-s1 libgcrypt20 libgpg-error0 liblz4-1 liblzma5 libsystemd0 libzstd1 zlib1g";
+
+const RECIPES: [Recipe; 5] = [
+    Recipe {
+        name: "redis",
+        reference: "docker.io/library/redis:5.0.5-alpine",
+        packages: "redis-server redis-tools libatomic1 libjemalloc2 liblzf1 libssl3 libstdc++6",
+        paths: "usr/bin/redis-server usr/bin/redis-check-rdb usr/bin/redis-cli",
+        ours: "usr",
+        command: "redis-server",
+    },
+    Recipe {
+        name: "frontend",
+        reference: "gcr.io/google_samples/gb-frontend:v4",
+        packages: "php8.2-cli php8.2-igbinary php8.2-redis libargon2-1 libicu72 libpcre2-8-0 libsodium23 libssl3 libstdc++6 \
+            libxml2 tzdata",
+        paths: "usr/bin/php8.2 usr/lib/php usr/share/zoneinfo/UTC usr/share/zoneinfo/Etc",
+        ours: "rig",
+        command: "php8.2 -d extension=igbinary -d extension=redis -S 0.0.0.0:80 -t /rig",
+    },
+    Recipe {
+        name: "patroni",
+        reference: "docker.io/library/patroni:latest",
+        packages: "patroni postgresql-15 postgresql-client-15 python3.11-minimal libpython3.11-minimal libpython3.11-stdlib \
+            python3-dateutil python3-psutil python3-psycopg2 python3-six python3-urllib3 python3-yaml libaudit1 libcap-ng0 \
+            libcom-err2 libexpat1 libffi8 libgmp10 libgnutls30 libgssapi-krb5-2 libhogweed6 libicu72 libidn2-0 libk5crypto3 \
+            libkeyutils1 libkrb5-3 libkrb5support0 libldap-2.5-0 libnettle8 libp11-kit0 libpam0g libpq5 libreadline8 \
+            libsasl2-2 libssl3 libstdc++6 libtasn1-6 libtinfo6 libunistring2 libxml2 libc-bin tzdata",
+        paths: "usr/bin/patroni usr/bin/python3.11 usr/bin/locale usr/lib/python3 usr/lib/python3.11 usr/lib/postgresql/15/bin \
+            usr/lib/postgresql/15/lib/dict_snowball.so usr/lib/postgresql/15/lib/libpqwalreceiver.so \
+            usr/lib/postgresql/15/lib/plpgsql.so usr/share/postgresql usr/share/zoneinfo/UTC usr/share/zoneinfo/Etc",
+        ours: "rig usr",
+        command: "/rig/start",
+    },
+    Recipe {
+        name: "shipper",
+        reference: "quay.io/fluentd_elasticsearch/fluentd:v3.1.0",
+        packages: "rsyslog libestr0 libfastjson4 libuuid1",
+        paths: "usr/sbin/rsyslogd usr/lib/x86_64-linux-gnu/rsyslog",
+        ours: "rig",
+        command: "rsyslogd -n -iNONE -f /rig/shipper.conf",
+    },
+    Recipe {
+        name: "perl",
+        reference: "docker.io/library/perl:latest",
+        packages: "perl-base perl-modules-5.36 libperl5.36 libmath-bigint-gmp-perl libcrypt1 libgmp10",
+        paths: "usr/bin/perl usr/share/perl usr/lib/x86_64-linux-gnu/perl usr/lib/x86_64-linux-gnu/perl5",
+        ours: "rig usr",
+        command: "perl",
+    },
+];
+
+/// Writes an archive of each into `.podium/tutorials`.
+pub(crate) fn write() -> anyhow::Result<Vec<PathBuf>> {
+    RECIPES.iter().map(|recipe| recipe.write(&project().join(".podium"))).collect()
+}
+
+impl Recipe {
+    fn write(&self, root: &Path) -> anyhow::Result<PathBuf> {
+        let (cache, folder) = (root.join("cache"), root.join("tutorials"));
+        let _alone = debian::alone(&folder)?;
+        let packages: Vec<&str> = LIBRARIES.split(' ').chain(self.packages.split(' ')).collect();
+        let tree = debian::unpack(&cache, &format!("tutorial-{}", self.name), &packages)?;
+        compile_python(&tree)?;
+        let ours = project().join("qemu-tests/fixtures/tutorial-images").join(self.name);
+        let mut image = busybox_and_libraries(&cache, &tree)?;
+        for (paths, from) in [(self.paths, &tree), (self.ours, &ours)] {
+            for path in paths.split_whitespace() {
+                image = image.with(path, &from.join(path))?;
+            }
+        }
+        image.command = self.command.split(' ').collect();
+        let file = folder.join(format!("{}.tar", self.name));
+        image.write_archive(self.reference, &file)?;
+        Ok(file)
+    }
+}
+
+/// Debian does this when it installs a package. Without it every pod does, on an emulated processor.
+fn compile_python(tree: &Path) -> anyhow::Result<()> {
+    let python = tree.join("usr/bin/python3.11");
+    if !python.exists() {
+        return Ok(());
+    }
+    let mut compile = Command::new(python);
+    // The files of an image have no times to compare.
+    compile.args(["-B", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash", "-s"]);
+    compile.arg(tree).arg(tree.join("usr/lib"));
+    debian::run(compile).map(drop)
+}

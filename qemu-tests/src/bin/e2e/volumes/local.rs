@@ -1,0 +1,37 @@
+//! The built-in drivers: a database that finds its bytes, an NFS server that goes away, and what `local` costs.
+
+mod benchmarks;
+mod database;
+mod nfs;
+
+use podium_qemu_tests::suite::Story;
+
+pub(crate) const STORIES: &[Story] = &[
+    ("each_name_of_a_database_finds_its_bytes", database::story),
+    ("an_nfs_server_goes_away_and_comes_back", nfs::story),
+    ("local_figures", benchmarks::story),
+];
+
+/// A claim of the default class.
+fn claim(name: &str, size: &str) -> String {
+    format!(
+        "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: {name}}}\n\
+         spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: {size}}}}}}}\n---\n"
+    )
+}
+
+/// A pod that runs a script, with a volume of this source on `/data`.
+fn pod(name: &str, source: &str, script: &str) -> String {
+    format!(
+        "apiVersion: v1
+kind: Pod
+metadata: {{name: {name}}}
+spec:
+  terminationGracePeriodSeconds: 1
+  containers:
+  - {{name: shell, image: busybox, imagePullPolicy: IfNotPresent, command: [sh, -ec, '{script}'], volumeMounts: [{{name: data, mountPath: /data}}]}}
+  volumes: [{{name: data, {source}}}]
+---
+"
+    )
+}

@@ -1,0 +1,194 @@
+//! A new user's first hour: what the clients that people have do with a cluster, and what comes of each command, as a table.
+//!
+//! The commands are data ([`KUBECTL`], [`HELM`]); [`Language`] has programs that are made with libraries. All that is used is a kubeconfig,
+//! so the cluster may be any.
+
+mod commands;
+mod libraries;
+mod listeners;
+mod operators;
+
+use std::fmt::Write as _;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure};
+
+use crate::tools::Tool;
+
+pub use commands::{Command, HELM, KUBECTL};
+pub use libraries::{Language, STEPS};
+pub use listeners::Listening;
+pub use operators::{kettles, operators, wheels};
+
+/// Where the files are that commands name.
+#[must_use]
+pub fn files() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/clients")
+}
+
+/// A program, and the namespace that is its own.
+#[derive(Debug, Clone)]
+pub struct Client {
+    /// What runs.
+    pub tool: Tool,
+    /// In which namespace; its name in the table, too.
+    pub namespace: String,
+}
+
+impl Client {
+    /// Runs one command to its end, and tells how long it took.
+    fn run(&self, (command, expected): Command, node: &str) -> anyhow::Result<Duration> {
+        let place = |word: &str| word.replace("NS", &self.namespace).replace("NODE", node);
+        let word = |word: &str| match word.strip_prefix("./") {
+            Some(file) => files().join(file).display().to_string(),
+            None => place(word),
+        };
+        let words: Vec<String> = command.split(' ').map(word).collect();
+        let mut arguments = vec!["--namespace", &self.namespace];
+        arguments.extend(words.iter().map(String::as_str));
+        let started = Instant::now();
+        let mut run = self.tool.command(&arguments);
+        // For the one that listens.
+        let typed = File::open(files().join("web.yaml"))?;
+        let output = run.env("KUBE_EDITOR", "sed -i s/blue/green/").stdin(typed).output()?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        // Of `diff`, 1 is the answer that there is a difference.
+        let is_answer = command.starts_with("diff") && output.status.code() == Some(1);
+        let expected = place(expected);
+        ensure!(
+            (output.status.success() || is_answer) && said.contains(&expected),
+            "{}: {command}: {}, not {expected:?}\n{said}{}",
+            self.namespace,
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(started.elapsed())
+    }
+}
+
+/// What came of something for each client: how long it took, or why it failed.
+pub type Cells = Vec<anyhow::Result<Duration>>;
+
+/// What came of commands.
+#[derive(Debug, Default)]
+pub struct Table {
+    clients: Vec<String>,
+    rows: Vec<(String, Cells)>,
+}
+
+impl Table {
+    /// An empty one, for these clients.
+    #[must_use]
+    pub fn new(clients: Vec<String>) -> Self {
+        Self { clients, rows: Vec::new() }
+    }
+
+    /// Runs all commands in order. The clients do each side by side, but for those about the machine, which they share.
+    ///
+    /// # Errors
+    /// The first failure, if one is the end (`stop`); otherwise it stands in the table.
+    pub fn of(
+        clients: &[Client],
+        commands: &[Command],
+        node: &str,
+        stop: bool,
+    ) -> anyhow::Result<Self> {
+        let mut table = Self::new(clients.iter().map(|it| it.namespace.clone()).collect());
+        for command in commands {
+            let cells: Cells = if command.0.contains("NODE") {
+                clients.iter().map(|client| client.run(*command, node)).collect()
+            } else {
+                side_by_side(clients, |client| client.run(*command, node))
+            };
+            table.add(command.0, cells, stop)?;
+        }
+        Ok(table)
+    }
+
+    /// Adds a row and prints it.
+    ///
+    /// # Errors
+    /// A cell is a failure, and one is the end (`stop`).
+    pub fn add(&mut self, what: &str, mut cells: Cells, stop: bool) -> anyhow::Result<()> {
+        let failed = cells.iter().position(Result::is_err).filter(|_| stop);
+        if let Some(failed) = failed {
+            cells.swap_remove(failed)?;
+        }
+        for failure in cells.iter().filter_map(|cell| cell.as_ref().err()) {
+            println!("{failure:#}");
+        }
+        println!("{what}: {}", cells.iter().map(told).collect::<Vec<_>>().join(" | "));
+        self.rows.push((what.to_owned(), cells));
+        Ok(())
+    }
+
+    /// How many cells are failures.
+    #[must_use]
+    pub fn failures(&self) -> usize {
+        self.rows.iter().flat_map(|(_, cells)| cells).filter(|cell| cell.is_err()).count()
+    }
+
+    /// For a page: `ok`, or what the client said at last.
+    #[must_use]
+    pub fn markdown(&self) -> String {
+        let lines = "---|".repeat(self.clients.len());
+        let mut text = format!("\n| | {} |\n|---|{lines}\n", self.clients.join(" | "));
+        for (what, cells) in &self.rows {
+            let cells: Vec<String> = cells
+                .iter()
+                .map(|cell| match cell {
+                    Ok(_) => "ok".to_owned(),
+                    Err(error) => last_words(&error.to_string()),
+                })
+                .collect();
+            let what = what.replace('|', "\\|");
+            let _ = writeln!(text, "| `{what}` | {} |", cells.join(" | "));
+        }
+        text
+    }
+}
+
+/// Does the same for all at once, and keeps their order.
+pub fn side_by_side<T: Sync>(
+    all: &[T],
+    work: impl Fn(&T) -> anyhow::Result<Duration> + Sync,
+) -> Cells {
+    std::thread::scope(|scope| {
+        let running: Vec<_> = all.iter().map(|one| scope.spawn(|| work(one))).collect();
+        let ended = running.into_iter().map(std::thread::ScopedJoinHandle::join);
+        ended.map(|it| it.unwrap_or_else(|_| bail!("a client has panicked"))).collect()
+    })
+}
+
+fn told(cell: &anyhow::Result<Duration>) -> String {
+    cell.as_ref().map_or_else(|_| "failed".to_owned(), |it| format!("{:.1} s", it.as_secs_f64()))
+}
+
+/// The last line of what was said, fit for a cell.
+fn last_words(said: &str) -> String {
+    const MOST: usize = 160;
+    let line = said.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing");
+    let line: String = line.trim().chars().take(MOST).collect();
+    line.replace('|', "\\|")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_says_what_failed_and_why() {
+        let mut table = Table::new(vec!["a".to_owned(), "b".to_owned()]);
+        let failed = Err(anyhow::anyhow!("b: get: exit status: 1\n\nerror: x | y\n"));
+        table.add("get", vec![Ok(Duration::ZERO), failed], false).expect("it goes on");
+        assert_eq!(
+            table.markdown(),
+            "\n| | a | b |\n|---|---|---|\n| `get` | ok | error: x \\| y |\n"
+        );
+        assert_eq!(table.failures(), 1);
+        let failed = vec![Err(anyhow::anyhow!("no"))];
+        assert!(table.add("get", failed, true).is_err(), "it is the end");
+    }
+}

@@ -1,0 +1,88 @@
+//! What an attack does to everybody else: it may cost them time, and nothing more.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use podium_client::https::Session;
+use serde_json::{Value, json};
+
+use super::Rig;
+
+/// How long an attack goes on.
+const ATTACK: Duration = Duration::from_secs(10);
+/// How long somebody is watched who is left alone.
+const CALM: Duration = Duration::from_secs(5);
+/// A request that takes longer has failed.
+const LIMIT: Duration = Duration::from_secs(30);
+
+impl Rig {
+    /// Starts an attack that ends at the time that it is given. Another user goes on working meanwhile, and how slow that is is
+    /// printed beside how slow it is when nothing else happens.
+    ///
+    /// # Errors
+    /// The attack cannot be started; another user is refused, or not answered; a `node` has ended, a Node was not Ready, or a
+    /// container of the default namespace is not what it was.
+    pub fn harms_nobody<Attack>(
+        &mut self,
+        start: impl FnOnce(&mut Self, Instant) -> anyhow::Result<Attack>,
+    ) -> anyhow::Result<Attack> {
+        self.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: busy}}")?;
+        let before = self.lives()?;
+        // In the rig everybody comes from one address. Who comes while strangers from there take all its places is another question.
+        let mut session = self.cluster.api()?.session_within(LIMIT)?;
+        let (calm, _) = another_user(&mut session, CALM)?;
+        let attack = start(self, Instant::now() + ATTACK)?;
+        let (busy, answers) = another_user(&mut session, ATTACK)?;
+        println!(
+            "another user's p99: {:.0} ms, {:.0} ms when it is calm: {:.1} times; {answers} answers",
+            busy.as_secs_f64() * 1e3,
+            calm.as_secs_f64() * 1e3,
+            busy.as_secs_f64() / calm.as_secs_f64()
+        );
+        let after = self.lives()?;
+        ensure!(before == after, "{before:#?}\nbecame\n{after:#?}");
+        Ok(attack)
+    }
+
+    /// How often each `node` has ended, since when Nodes are Ready, and which containers run.
+    fn lives(&mut self) -> anyhow::Result<Vec<String>> {
+        let mut lives = Vec::new();
+        for machine in self.cluster.on() {
+            let ends = self.console(machine).matches("the node ended").count();
+            lives.push(format!("machine {machine}: {ends} ends"));
+        }
+        for node in self.list("/api/v1/nodes")? {
+            let conditions = node["status"]["conditions"].as_array().context("no conditions")?;
+            let ready = conditions.iter().find(|it| it["type"] == "Ready").context("not Ready")?;
+            let (name, since) = (&node["metadata"]["name"], &ready["lastTransitionTime"]);
+            lives.push(format!("{name}: {} since {since}", ready["status"]));
+        }
+        for pod in self.list("/api/v1/namespaces/default/pods")? {
+            // What is on its way out anyway is gone in the end.
+            if pod["metadata"]["deletionTimestamp"].is_null() {
+                let (name, container) =
+                    (&pod["metadata"]["name"], &pod["status"]["containerStatuses"][0]);
+                let (id, ready) = (&container["containerID"], &container["ready"]);
+                lives.push(format!("{name}: {id}, ready: {ready}"));
+            }
+        }
+        Ok(lives)
+    }
+}
+
+/// Writes and reads for some time: how long the slowest of a hundred requests takes, and how many there were.
+fn another_user(session: &mut Session, time: Duration) -> anyhow::Result<(Duration, usize)> {
+    let path = "/api/v1/namespaces/default/configmaps/busy";
+    let (started, mut took) = (Instant::now(), Vec::new());
+    while started.elapsed() < time {
+        let body = json!({"data": {"round": took.len().to_string()}, "metadata": {"name": "busy"}});
+        for (method, body) in [("PUT", &body), ("GET", &Value::Null)] {
+            let asked = Instant::now();
+            session.request(method, path, body)?.json().context("another user is refused")?;
+            took.push(asked.elapsed());
+        }
+    }
+    took.sort_unstable();
+    let slow = took.get(took.len() * 99 / 100).copied().context("nothing was answered")?;
+    Ok((slow, took.len()))
+}

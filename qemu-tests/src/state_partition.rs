@@ -1,0 +1,140 @@
+//! A machine's STATE while the machine is off, by way of e2fsprogs. Nothing is mounted, so nobody has to be root.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::debian::run;
+use podium_local_cluster::disk::{copy_part, partition};
+
+/// Behind the one from which the machine boots.
+const NUMBER: u64 = 2;
+/// Where Debian has them, which is not where everybody looks.
+const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
+
+/// A copy of the partition.
+#[derive(Debug)]
+pub struct State {
+    file: PathBuf,
+}
+
+impl State {
+    /// Copies the partition of `disk`, the journal played back, as a machine does it when it starts.
+    ///
+    /// # Errors
+    /// It cannot be copied, or the journal not be played back.
+    pub fn copy(disk: &Path, file: PathBuf) -> anyhow::Result<Self> {
+        copy_part(disk, partition(disk, NUMBER)?, &file)?;
+        run(program("e2fsck", &["-p", "-E", "journal_only"], &file))?;
+        Ok(Self { file })
+    }
+
+    /// Looks at every structure of the file system.
+    ///
+    /// # Errors
+    /// One is wrong: e2fsck's words are in the error.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let output = program("e2fsck", &["-f", "-n"], &self.file).output()?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "STATE is damaged: {}", said.trim());
+        Ok(())
+    }
+
+    /// Copies a folder, named from STATE's root on, into another one.
+    ///
+    /// # Errors
+    /// There is no such folder.
+    pub fn extract(&self, folder: &str, into: &Path) -> anyhow::Result<PathBuf> {
+        let request = format!("rdump {folder} {}", into.display());
+        run(program("debugfs", &["-R", &request], &self.file))?;
+        let copy = into.join(Path::new(folder).file_name().context("the root has no name")?);
+        ensure!(copy.is_dir(), "STATE has no {folder}");
+        Ok(copy)
+    }
+}
+
+/// Fills STATE with a file that belongs to nobody's pod, so that nobody makes room by himself. What is reserved for the machine's own
+/// programs stays free.
+///
+/// # Errors
+/// The machine was not shut down in order, or its disk cannot be written.
+pub fn fill(disk: &Path) -> anyhow::Result<()> {
+    let device =
+        PathBuf::from(format!("{}?offset={}", disk.display(), partition(disk, NUMBER)?.start));
+    let said = String::from_utf8(run(program("dumpe2fs", &["-h"], &device))?)?;
+    let number = |name: &str| -> anyhow::Result<u64> {
+        let line = said.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        Ok(line.with_context(|| format!("dumpe2fs does not say {name}"))?.trim().parse()?)
+    };
+    ensure!(!said.contains("needs_recovery"), "STATE was not unmounted");
+    let blocks = number("Free blocks")?.saturating_sub(number("Reserved block count")?);
+    let requests = tempfile::NamedTempFile::new()?;
+    let last = blocks.saturating_sub(1);
+    std::fs::write(&requests, format!("write /dev/null filling\nfallocate filling 0 {last}\n"))?;
+    let file = requests.path().display().to_string();
+    run(program("debugfs", &["-w", "-f", &file], &device))?;
+    let said = String::from_utf8(run(program("debugfs", &["-R", "stat filling"], &device))?)?;
+    ensure!(said.contains("EXTENTS"), "STATE could not be filled: {said}");
+    Ok(())
+}
+
+fn program(name: &str, arguments: &[&str], file: &Path) -> Command {
+    let mut command = Command::new(name);
+    command.args(arguments).arg(file).env("PATH", PATH);
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt as _;
+
+    use super::*;
+
+    /// A disk with a file system of 64 MiB in its second partition.
+    fn disk(folder: &Path) -> PathBuf {
+        let (disk, system, tree) =
+            (folder.join("disk"), folder.join("system"), folder.join("tree"));
+        std::fs::create_dir_all(tree.join("lib/podium")).expect("made");
+        std::fs::write(tree.join("lib/podium/word"), "kept").expect("written");
+        File::create(&system).expect("a file").set_len(64 << 20).expect("a hole");
+        let tree = tree.display().to_string();
+        run(program("mke2fs", &["-q", "-F", "-t", "ext4", "-d", &tree], &system)).expect("made");
+        let file = File::create(&disk).expect("a file");
+        let sectors = [2048_u64, 2047 + (64 << 11)].map(u64::to_le_bytes).concat();
+        file.write_all_at(&sectors, 1024 + 128 + 32).expect("written");
+        file.write_all_at(&std::fs::read(&system).expect("read"), 1 << 20).expect("written");
+        disk
+    }
+
+    #[test]
+    fn what_is_on_state_is_read_and_damage_is_seen() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let disk = disk(folder.path());
+        let state = State::copy(&disk, folder.path().join("state")).expect("copied");
+        state.check().expect("whole");
+        let copy = state.extract("lib/podium", folder.path()).expect("extracted");
+        assert_eq!(std::fs::read(copy.join("word")).expect("a file"), b"kept");
+        assert!(state.extract("lib/absent", folder.path()).is_err());
+        run(program("debugfs", &["-w", "-R", "clri lib/podium/word"], &state.file))
+            .expect("spoiled");
+        assert!(state.check().is_err());
+    }
+
+    #[test]
+    fn a_full_state_has_only_its_reserve() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let disk = disk(folder.path());
+        fill(&disk).expect("filled");
+        let state = State::copy(&disk, folder.path().join("state")).expect("copied");
+        state.check().expect("whole");
+        let said = run(program("dumpe2fs", &["-h"], &state.file)).expect("it speaks");
+        let said = String::from_utf8(said).expect("text");
+        let number = |name| {
+            let line = said.lines().find(|line| line.starts_with(name)).expect("a line");
+            line.rsplit(' ').next().and_then(|it| it.parse::<u64>().ok()).expect("a number")
+        };
+        let (free, reserved) = (number("Free blocks:"), number("Reserved block count:"));
+        assert!(free <= reserved && free + 16 > reserved, "{free} of {reserved}");
+    }
+}
