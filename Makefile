@@ -13,6 +13,7 @@ LOSSES ?= 106
 MINUTES ?= 60
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
+AS_ROOT := $(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E")
 TARGET := x86_64-unknown-linux-gnu
 # Where cargo puts the programs that the image ships.
 RELEASE = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/null | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/$(TARGET)/release
@@ -56,11 +57,7 @@ TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
 # What `make long` runs and the gate does not: with these it does not end in 90 minutes on the slowest machines that it is run on.
-LONG = test(extended::) + (binary(=vm) & test(/^(rig|snapshot|bundle|recovery)::/)) + test(=three::three_machines_outlive_leaders_power_and_disks) + \
-	test(=forming::cut_links_and_dying_proposers_never_make_two) + test(=boot::disks_with_foreign_data_are_left_alone) + \
-	test(=input::a_wrong_machine_config_is_named_on_the_console) + test(=torn_tail_kept) + test(=update_ignores_resource_version) + \
-	test(=replace_who_reboots) + test(=let_anybody_vote) + test(=take_two_voters) + test(=go_on_after_fallback) + \
-	test(=leave_cordoned) + test(=forget_what_was_before)
+LONG = test(extended::)
 # Clippy is the compiler, and more: what it has looked at can be run, and is compiled once.
 CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__
 
@@ -72,7 +69,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
@@ -140,11 +137,37 @@ vm-stage:
 spare-stage:
 	$(call stage,spare,nice -n 19 $(MAKE) --no-print-directory sim-all loss-all planted deny)
 
-lint: test-deps
+lint: test-deps lint-scripts
 	cargo fmt --all --check
 	@# The list of kinds names these files by a macro, so that cargo does not know them.
 	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/api/types/src/kinds/*.rs")
 	$(CLIPPY) cargo build $(TESTS) --examples
+
+# scripts: extensions, and interpreters in a shebang line. Lists the matching files that .config/lint-exempt.txt does not name.
+scripts = $(filter-out $(shell grep -v ' ' .config/lint-exempt.txt) third_party/%,$(sort $(wildcard $(shell \
+	git ls-files -co --exclude-standard $(patsubst %,'*.%',$(1)); \
+	git grep --untracked -nIE '^.!/.*[/ ]($(2))( |$$)' | sed -n 's/:1:.!.*//p'))))
+PYTHON_FILES = $(call scripts,py,python3?)
+PYTHON_SOURCES = $(strip $(foreach path,$(PYTHON_FILES),$(if $(findstring tests/,$(path)),,$(path))))
+JAVASCRIPT_FILES = $(call scripts,js mjs cjs,node)
+SHELL_FILES = $(call scripts,sh bash,sh|bash|dash)
+LINTERS = .podium/cache/linters
+
+# A linter is installed only when there is a file for it.
+lint-scripts:
+	$(if $(PYTHON_FILES),@[ -d $(LINTERS)/python ] || python3 -m pip install -q --target $(LINTERS)/python ruff==0.14.0 mypy==1.18.2)
+	$(if $(PYTHON_FILES),$(LINTERS)/python/bin/ruff check --no-cache $(PYTHON_FILES))
+	$(if $(PYTHON_SOURCES),PYTHONPATH=$(LINTERS)/python python3 -m mypy --strict --scripts-are-modules --cache-dir $(LINTERS)/mypy $(PYTHON_SOURCES))
+	$(if $(JAVASCRIPT_FILES),@$(MAKE) --silent $(LINTERS)/eslint.config.cjs)
+	$(if $(JAVASCRIPT_FILES),$(LINTERS)/node_modules/.bin/eslint --config $(LINTERS)/eslint.config.cjs $(JAVASCRIPT_FILES))
+	$(if $(SHELL_FILES),$(call install,shellcheck))
+	$(if $(SHELL_FILES),shellcheck $(SHELL_FILES))
+
+$(LINTERS)/eslint.config.cjs:
+	$(call install,$(if $(shell command -v npm),,npm))
+	npm install --silent --no-audit --ignore-scripts --prefix $(LINTERS) eslint@9 @eslint/js@9 globals@16
+	echo 'const {browser, node} = require("globals");' \
+	'module.exports = [require("@eslint/js").configs.recommended, {languageOptions: {globals: {...browser, ...node}}}];' > $@
 
 # Licences, sources and known holes of what is linked.
 # Debian has no package of the checker; conda-forge has, and compiling it takes minutes.
@@ -160,7 +183,7 @@ deny:
 
 # Namespaces and control groups need root; tests that need them run as root or fail. Those of mirrors run in `vm`.
 unit: test-deps
-	$(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E") $(CLIPPY) \
+	$(AS_ROOT) $(CLIPPY) \
 	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
 
 sim:
@@ -193,16 +216,26 @@ planted:
 program = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
 	sed -n '/$(1)/s|.*"executable":"\([^"]*/$(2)-[^"]*\)".*|\1|p')
 
-# The rig's own tests, and the scenarios that boot the image.
+# e2e: a filter, and optionally a number of threads (.config/nextest.toml). Native machines need root; the cache stays the user's.
+e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(AS_ROOT) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
+	--profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' \
+	$(if $(SUDO),; code=$$?; sudo chown -hR "$$(id -u):$$(id -g)" .podium; exit $$code)
+NATIVE = binary(=vm) & test(native::)
+
+# The end-to-end tests, on the native provider and in QEMU.
 vm: test-deps
 	PODIUM_DATAPLANE_TESTS=$(call program,podium-dataplane,kernel) PODIUM_MIRROR_TESTS=$(call program,podium-disks,mirror) \
-	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
-	-E 'package(podium-qemu-tests) - ($(LONG))'
+	$(call e2e,package(podium-qemu-tests) - $(LONG))
 
-# All that the gate has no time for, or only for less of.
+# Only those on the native provider.
+native: test-deps
+	$(call e2e,$(NATIVE) - $(LONG))
+
+# The tests that are too slow for CI. The traffic tests also run in QEMU, to cover the image's kernel and WireGuard.
 long: simulator image test-deps
 	$(call install,buildah curl mmdebstrap)
-	PODIUM=$(PODIUM) PODIUM_KILLS=20 PODIUM_IMAGE=$(abspath $(IMAGE)) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '$(LONG) + (binary(=vm) & test(/^kills::/))'
+	PODIUM_KILLS=20 $(call e2e,$(LONG) + (binary(=vm) & test(/^process_restart::/)))
+	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)
 	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.

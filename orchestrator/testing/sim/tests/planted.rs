@@ -92,14 +92,16 @@ macro_rules! planted {
             found(stringify!($name), Story::$story, $seed, $fits);
         })*
 
-        #[test]
-        fn every_planted_bug_has_a_test() {
-            let tested = [$(stringify!($name)),*];
-            let mut untested = Mistakes::names();
-            untested.retain(|name| !tested.contains(&name.as_str()));
-            assert!(untested.is_empty(), "{untested:?}");
-        }
+        pub(crate) const TESTED: &[&str] = &[$(stringify!($name)),*];
     };
+}
+
+#[test]
+fn every_planted_bug_has_a_test() {
+    let tested = [TESTED, extended::TESTED].concat();
+    let mut untested = Mistakes::names();
+    untested.retain(|name| !tested.contains(&name.as_str()));
+    assert!(untested.is_empty(), "{untested:?}");
 }
 
 /// Something acknowledged is not in what somebody was told later.
@@ -126,8 +128,6 @@ planted! {
     reused_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. }) || contradiction(violation);
     forgotten_transaction_id: Store 1, |violation| matches!(violation, Violation::Repeated { .. });
     skip_guard: Store 1, contradiction;
-    // What was written behind the torn record is not found again: the members that have such a log never become whole.
-    torn_tail_kept: Store 31, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
     vote_not_synced: Store 3, |violation| {
         matches!(violation, Violation::TwoLeaders { .. })
             || rule("copies of the vote")(violation)
@@ -139,13 +139,6 @@ planted! {
             || matches!(violation, Violation::Stuck(what) if what.contains("the lost know"))
     };
     address_reused: Orchestrator 1, rule(" is held by ");
-    update_ignores_resource_version: Orchestrator 2, |violation| {
-        rule("an update was lost")(violation)
-            || rule("was marked for deletion and is no more")(violation)
-            || rule("went back")(violation)
-            // Two who overwrite each other give one generation to two specs.
-            || rule("its spec changed and its generation ")(violation)
-    };
     delete_ignores_uid: Orchestrator 2, rule("was deleted by a uid that is not its own");
     create_in_terminating_namespace: Orchestrator 2, rule("in a namespace that is being deleted");
     quota_without_guard: Orchestrator 1, rule(" are said to be used, and ");
@@ -182,23 +175,40 @@ planted! {
     propose_unchosen: Forming 1, rule("never said it would form it");
     beats_wait_behind_work: Overworked 1, rule(" beats and was called unreachable");
     feed_skips_revision: Living 1, rule("the mirror of node ");
-    replace_who_reboots: Voters 1, rule(" lost its vote by a reboot");
-    // Who voted before it was denied does not leave.
-    let_anybody_vote: Voters 1, |violation| {
-        rule(" got a vote and may have none")(violation)
-            || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))
-    };
     // If those who have the log are lost meanwhile, nobody can end what was begun.
     elect_who_lags: Voters 3, |violation| {
         rule(" got a vote before it had the log")(violation)
             || matches!(violation, Violation::Stuck(what) if what.contains("is half done"))
     };
-    take_two_voters: Upgrade 1, rule(" told to go down");
     cordon_while_blocked: Upgrade 1, rule(" may not leave it");
-    go_on_after_fallback: Upgrade 1, |violation| {
-        rule(" a version that serves nowhere")(violation)
-            || matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"))
-    };
-    leave_cordoned: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(" is cordoned"));
-    forget_what_was_before: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"));
+}
+
+/// Bugs that take too long to find in CI.
+mod extended {
+    use super::*;
+
+    planted! {
+        // What was written behind the torn record is not found again: the members that have such a log never become whole.
+        torn_tail_kept: Store 31, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
+        update_ignores_resource_version: Orchestrator 2, |violation| {
+            rule("an update was lost")(violation)
+                || rule("was marked for deletion and is no more")(violation)
+                || rule("went back")(violation)
+                // Two who overwrite each other give one generation to two specs.
+                || rule("its spec changed and its generation ")(violation)
+        };
+        replace_who_reboots: Voters 1, rule(" lost its vote by a reboot");
+        // Who voted before it was denied does not leave.
+        let_anybody_vote: Voters 1, |violation| {
+            rule(" got a vote and may have none")(violation)
+                || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))
+        };
+        take_two_voters: Upgrade 1, rule(" told to go down");
+        go_on_after_fallback: Upgrade 1, |violation| {
+            rule(" a version that serves nowhere")(violation)
+                || matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"))
+        };
+        leave_cordoned: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(" is cordoned"));
+        forget_what_was_before: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"));
+    }
 }
