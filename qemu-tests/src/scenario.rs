@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use podium_local_cluster::console::Console;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::{Cluster, ClusterOptions};
+use podium_local_cluster::{Cluster, ClusterOptions, Provider};
 
 use crate::tools::Tool;
 
@@ -43,6 +43,9 @@ pub const PATIENCE: Duration = Duration::from_secs(300);
 
 /// The same, for kubectl's commands that wait.
 pub const POD_LIMIT: &str = "--timeout=300s";
+
+/// Several clusters and the simulator share the host's CPUs and disk in CI, so heartbeats need more slack than the default timings give.
+const NATIVE_TIMINGS_FACTOR: u32 = 3;
 
 /// A pod with a shell in the image `busybox` that stays until it is deleted; `kubectl exec` runs what a scenario needs.
 pub const CLIENT: &str = "
@@ -101,6 +104,27 @@ pub fn blank(name: &str) -> anyhow::Result<ClusterOptions> {
     let layout = Layout::new(&project().join(".podium"), name)?;
     let _ = std::fs::remove_dir_all(layout.cluster());
     Ok(ClusterOptions::new(layout, image()?))
+}
+
+/// Options of a new cluster of `machines` for a test in a module named `native`. `PODIUM_TEST_PROVIDER=qemu` runs it in QEMU instead.
+///
+/// Native machines share the host's kernel: a scenario that touches kernel-wide state or device nodes, even to check that access is
+/// denied, must use QEMU.
+///
+/// # Errors
+///
+/// The name or the provider is invalid, or `PODIUM_IMAGE` is not set.
+pub fn native_options(name: &str, machines: u16) -> anyhow::Result<ClusterOptions> {
+    let options = ClusterOptions { machines, ..blank(name)? };
+    match std::env::var("PODIUM_TEST_PROVIDER").unwrap_or_default().as_str() {
+        "" | "native" => Ok(ClusterOptions {
+            provider: Provider::Native,
+            timings_factor: Some(NATIVE_TIMINGS_FACTOR),
+            ..options
+        }),
+        "qemu" => Ok(options),
+        other => bail!("PODIUM_TEST_PROVIDER must be native or qemu, not {other:?}"),
+    }
 }
 
 /// Waits until the first machine's console shows `text`, and gives the line that does.

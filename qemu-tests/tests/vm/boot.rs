@@ -252,46 +252,6 @@ fn refuses(cluster: &mut Cluster, reason: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn disks_with_foreign_data_are_left_alone() -> anyhow::Result<()> {
-    let foreign = Foreign::make()?;
-    let options = ClusterOptions { extra_disks: foreign.disks(), ..blank("vm-boot-foreign")? };
-    let mut cluster = Cluster::prepare(&options)?;
-    let own = cluster.machine(0).disk();
-    let blank_sum = sum(&own)?;
-
-    refuses(
-        &mut cluster,
-        "no disk has a STATE partition, and there is more than one (/dev/vda, /dev/vdb, /dev/vdc, /dev/vdd, /dev/vde): name one as machine.state.disk",
-    )?;
-    ensure!(sum(&own)? == blank_sum, "the blank disk was written to although none was named");
-    foreign.check()?;
-
-    let config = options.layout.machine_config();
-    let unnamed = std::fs::read_to_string(&config)?;
-    let name = |disk: &str| {
-        std::fs::write(&config, format!("{unnamed}machine:\n  state:\n    disk: {disk}\n"))
-    };
-    name("/dev/vdb")?;
-    refuses(
-        &mut cluster,
-        "/dev/vdb is left alone: the config names it, but it holds data (its last megabyte is not empty); STATE is made on \
-         blank disks only",
-    )?;
-    foreign.check()?;
-
-    name("/dev/vda")?;
-    cluster.power_on()?;
-    cluster.wait_ready(BOOT_LIMIT, |_| {})?;
-    cluster.machine(0).cut_power()?;
-    // Whose STATE is there needs not be named any more.
-    std::fs::write(&config, &unnamed)?;
-    cluster.power_on()?;
-    cluster.wait_ready(BOOT_LIMIT, |_| {})?;
-    switch_off(&mut cluster)?;
-    foreign.check()
-}
-
-#[test]
 fn the_only_disk_is_left_alone_if_it_holds_foreign_data() -> anyhow::Result<()> {
     let foreign = Foreign::make()?;
     let mut cluster = Cluster::prepare(&blank("vm-boot-only")?)?;

@@ -4,13 +4,14 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 
 use anyhow::ensure;
 use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::client_compat::{self, Client, HELM, KUBECTL, Listening, Table};
-use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, frozen, http_get};
+use podium_qemu_tests::scenario::{
+    CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, http_get, native_options,
+};
 use podium_qemu_tests::terminal::Terminal;
 use podium_qemu_tests::tools::Tool;
 
@@ -108,7 +109,7 @@ fn a_pod_asks_the_api_as_its_account(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()> {
-    let request = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm/clients/jane.yaml");
+    let request = client_compat::files().join("jane.yaml");
     rig.kubectl.run(&["create", "-f", &request.display().to_string()])?;
     rig.kubectl.run(&["certificate", "approve", "jane"])?;
     rig.kubectl.run(&["wait", "--for=jsonpath={.status.certificate}", "csr/jane", POD_LIMIT])?;
@@ -119,7 +120,7 @@ fn an_approved_request_becomes_a_certificate(rig: &mut Rig) -> anyhow::Result<()
 
 /// Rules and policies are run by a child of the node.
 fn a_custom_kind_is_like_any_other(rig: &mut Rig) -> anyhow::Result<()> {
-    let definition = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm/clients/gadgets.yaml");
+    let definition = client_compat::files().join("gadgets.yaml");
     let definition = definition.display().to_string();
     rig.kubectl.run(&["apply", "-f", &definition])?;
     let make = |spec: &str| {
@@ -142,25 +143,32 @@ fn a_custom_kind_is_like_any_other(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["delete", "-f", &definition, POD_LIMIT]).map(drop)
 }
 
-#[test]
-fn a_new_users_first_hour() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 3] = [
-        ("every command of kubectl", every_command_of_kubectl),
-        ("a chart by both helms", a_chart_by_both_helms),
-        ("a custom kind is like any other", a_custom_kind_is_like_any_other),
-    ];
-    Rig::thaw(&frozen("vm-clients")?, 1)?.run(&scenarios)
-}
+mod native {
+    use super::*;
 
-#[test]
-fn clients_reach_pods_and_pods_reach_the_api() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 6] = [
-        ("a proxy leads to the API", a_proxy_leads_to_the_api),
-        ("ports of pods are reached", ports_of_pods_are_reached),
-        ("a node port leads to its service", a_node_port_leads_to_its_service),
-        ("a followed log ends with its pod", a_followed_log_ends_with_its_pod),
-        ("a pod asks the API as its account", a_pod_asks_the_api_as_its_account),
-        ("an approved request becomes a certificate", an_approved_request_becomes_a_certificate),
-    ];
-    Rig::thaw(&frozen("vm-clients-ways")?, 1)?.run(&scenarios)
+    #[test]
+    fn a_new_users_first_hour() -> anyhow::Result<()> {
+        let scenarios: [Scenario; 3] = [
+            ("every command of kubectl", every_command_of_kubectl),
+            ("a chart by both helms", a_chart_by_both_helms),
+            ("a custom kind is like any other", a_custom_kind_is_like_any_other),
+        ];
+        Rig::boot(&native_options("native-clients", 1)?)?.run(&scenarios)
+    }
+
+    #[test]
+    fn clients_reach_pods_and_pods_reach_the_api() -> anyhow::Result<()> {
+        let scenarios: [Scenario; 6] = [
+            ("a proxy leads to the API", a_proxy_leads_to_the_api),
+            ("ports of pods are reached", ports_of_pods_are_reached),
+            ("a node port leads to its service", a_node_port_leads_to_its_service),
+            ("a followed log ends with its pod", a_followed_log_ends_with_its_pod),
+            ("a pod asks the API as its account", a_pod_asks_the_api_as_its_account),
+            (
+                "an approved request becomes a certificate",
+                an_approved_request_becomes_a_certificate,
+            ),
+        ];
+        Rig::boot(&native_options("native-clients-ways", 1)?)?.run(&scenarios)
+    }
 }

@@ -1,31 +1,32 @@
-//! Scenarios that boot the shipped image in QEMU. They share one executable to save compile and link time.
+//! End-to-end tests of the shipped image. They share one executable to save compile and link time.
+//!
+//! Tests in a module named `native` use the native provider; the others boot QEMU. Tests in a module named `extended` run in
+//! `make long` and not in `make test`.
 
 mod boot;
-mod builders;
-mod bundle;
+mod boot_slots;
+mod bootstrap;
 mod clients;
-mod disks;
-mod forming;
-mod input;
+mod crash_logs;
+mod endpoint_draining;
+mod error_reporting;
+mod extended;
+mod image_builders;
 mod kernel;
-mod kills;
+mod machine_config;
+mod maintenance_pause;
 mod mounts;
-mod network;
+mod multi_node;
+mod operations;
 mod outbound;
-mod pause;
-mod power;
-mod recorder;
-mod recovery;
-mod redis;
-mod refusals;
+mod pod_environment;
+mod power_loss;
+mod process_restart;
 mod registry;
-mod replicated;
-mod rig;
-mod settings;
-mod slots;
-mod snapshot;
-mod three;
+mod release;
+mod replicated_volumes;
+mod single_node;
 mod traffic;
-mod withdrawal;
+mod upgrade_validation;
+mod volumes;
 mod workloads;
-mod years;

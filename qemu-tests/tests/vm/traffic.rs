@@ -1,27 +1,41 @@
 //! How traffic comes in, and who reaches whom, on two machines with the shipped image. What takes more machines or more time is told by
-//! the stories of `examples/traffic`.
+//! the stories of `podium-e2e traffic`.
 
-mod balancer;
-mod families;
-mod filter;
+mod dual_stack;
 mod gateway;
+mod load_balancer;
+mod network_policy;
 mod services;
 
-use podium_qemu_tests::scenario::{Rig, blank, client_on};
+use podium_qemu_tests::scenario::{Rig, Scenario, client_on, native_options};
 
-#[test]
-fn traffic_goes_where_it_should() -> anyhow::Result<()> {
-    let mut options = blank("vm-traffic")?;
-    (options.machines, options.wiring.ipv6) = (2, true);
-    let mut rig = Rig::boot(&options)?;
+/// The QEMU smoke test: Services over WireGuard, with the image's kernel modules. It replaces the pod `client`.
+pub(crate) const SMOKE: [Scenario; 1] = [("Services work on the shipped kernel", |rig| {
+    rig.kubectl.run(&["delete", "pod/client", "--now"])?;
     rig.apply(&client_on("client", "n1"))?;
     rig.wait_for_pods("default", &["client"])?;
-    // The first gives the cluster IPv6, which the others use.
-    rig.run_chosen(&[
-        families::SCENARIOS,
-        services::SCENARIOS,
-        filter::SCENARIOS,
-        balancer::SCENARIOS,
-        gateway::SCENARIOS,
-    ])
+    rig.run(services::SCENARIOS)?;
+    rig.until("the SCTP module", |rig| rig.exec(&["grep", "^sctp ", "/proc/modules"]).map(Some))
+        .map(drop)
+})];
+
+mod native {
+    use super::*;
+
+    #[test]
+    fn traffic_goes_where_it_should() -> anyhow::Result<()> {
+        let mut options = native_options("native-traffic", 2)?;
+        options.wiring.ipv6 = true;
+        let mut rig = Rig::boot(&options)?;
+        rig.apply(&client_on("client", "n1"))?;
+        rig.wait_for_pods("default", &["client"])?;
+        // The first gives the cluster IPv6, which the others use.
+        rig.run_chosen(&[
+            dual_stack::SCENARIOS,
+            services::SCENARIOS,
+            network_policy::SCENARIOS,
+            load_balancer::SCENARIOS,
+            gateway::SCENARIOS,
+        ])
+    }
 }

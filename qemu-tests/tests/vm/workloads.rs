@@ -1,13 +1,13 @@
 //! `examples/workloads.yaml` on the shipped image, with the commands that people type about such workloads. What their controllers decide
 //! is shown by the tests of `podium-controllers`, and under faults by the simulator.
 
-mod changes;
+mod debug_and_resize;
 mod isolation;
-mod trust;
-mod usage;
+mod resource_metrics;
+mod trust_bundles;
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{Rig, Scenario, frozen, project};
+use podium_qemu_tests::scenario::{Rig, Scenario, frozen, native_options, project};
 use serde_json::{Value, json};
 
 /// Runs commands of kubectl, each of which has to print these words.
@@ -84,45 +84,61 @@ fn a_cron_job_runs_by_itself(rig: &mut Rig) -> anyhow::Result<()> {
     type_in(rig, &[(done, "condition met"), ("describe cronjob tick", "Created job tick-")])
 }
 
+/// These need the cgroup controllers and the kernel of the image.
 #[test]
-fn every_kind_of_workload_runs() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 9] = [
-        (
-            "a job finds stateful pods by name",
-            an_indexed_job_with_a_sidecar_finds_stateful_pods_by_name,
-        ),
-        ("a daemon is renewed and goes back", a_daemon_is_renewed_and_goes_back),
-        (
-            "kubectl works with a replication controller",
-            kubectl_works_with_a_replication_controller,
-        ),
+fn pods_are_limited_isolated_and_measured() -> anyhow::Result<()> {
+    let scenarios: [Scenario; 4] = [
         (
             "a pod is debugged and resized",
-            changes::a_pod_is_debugged_resized_and_heard_after_its_end,
+            debug_and_resize::a_pod_is_debugged_resized_and_heard_after_its_end,
         ),
-        ("a node gets a shell", changes::a_node_gets_a_shell),
+        ("a node gets a shell", debug_and_resize::a_node_gets_a_shell),
         (
             "a pod is set apart",
             isolation::a_pod_has_its_own_users_one_set_of_processes_an_image_volume_and_a_host_port,
         ),
         (
-            "pods are told whom to trust",
-            trust::a_pod_follows_a_trust_bundle_and_another_waits_for_its_signer,
+            "a busy pod is measured and gets help",
+            resource_metrics::a_busy_pod_is_measured_and_gets_help,
         ),
-        ("a busy pod is measured and gets help", usage::a_busy_pod_is_measured_and_gets_help),
-        ("a cron job runs by itself", a_cron_job_runs_by_itself),
     ];
     let mut rig = Rig::thaw(&frozen("vm-workloads")?, 1)?;
-    // Its minute passes meanwhile.
-    rig.kubectl.run(&[
-        "create",
-        "cronjob",
-        "tick",
-        "--image=busybox",
-        "--schedule=* * * * *",
-        "--",
-        "true",
-    ])?;
-    usage::begin(&rig)?;
+    resource_metrics::begin(&rig)?;
     rig.run(&scenarios)
+}
+
+mod native {
+    use super::*;
+
+    #[test]
+    fn every_kind_of_workload_runs() -> anyhow::Result<()> {
+        let scenarios: [Scenario; 5] = [
+            (
+                "a job finds stateful pods by name",
+                an_indexed_job_with_a_sidecar_finds_stateful_pods_by_name,
+            ),
+            ("a daemon is renewed and goes back", a_daemon_is_renewed_and_goes_back),
+            (
+                "kubectl works with a replication controller",
+                kubectl_works_with_a_replication_controller,
+            ),
+            (
+                "pods are told whom to trust",
+                trust_bundles::a_pod_follows_a_trust_bundle_and_another_waits_for_its_signer,
+            ),
+            ("a cron job runs by itself", a_cron_job_runs_by_itself),
+        ];
+        let mut rig = Rig::boot(&native_options("native-workloads", 1)?)?;
+        // Its minute passes meanwhile.
+        rig.kubectl.run(&[
+            "create",
+            "cronjob",
+            "tick",
+            "--image=busybox",
+            "--schedule=* * * * *",
+            "--",
+            "true",
+        ])?;
+        rig.run(&scenarios)
+    }
 }

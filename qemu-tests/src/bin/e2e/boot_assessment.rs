@@ -3,7 +3,7 @@
 //!
 //! They are made from the image under test ([`podium_image::derive`]), and put into the other slot behind all checks, while the machine
 //! is off. The two minutes are those of a real machine ([`Cluster::patient`]). `make campaign ONLY=faults` tries them all;
-//! `vm::slots` shows three of them at every change.
+//! `vm::boot_slots` shows three of them at every change.
 
 mod cases;
 

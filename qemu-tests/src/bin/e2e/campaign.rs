@@ -104,14 +104,14 @@ const CAMPAIGNS: [Campaign; 34] = [
         case: "a machine whose power and disk cache are cut twenty times under writes",
         round: 1,
         share: 2,
-        program: Program::Test("vm", "power::", Variable::First("PODIUM_SEED")),
+        program: Program::Test("vm", "power_loss::", Variable::First("PODIUM_SEED")),
     },
     Campaign {
         name: "withdrawal",
         case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
         round: 500,
         share: 2,
-        program: Program::Test("vm", "withdrawal::", Variable::Cases("PODIUM_PODS")),
+        program: Program::Test("vm", "endpoint_draining::", Variable::Cases("PODIUM_PODS")),
     },
     Campaign {
         name: "policies",

@@ -58,7 +58,7 @@ fn pods_that_take_all_they_can_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> 
     rig.kubectl.run(&["wait", "--for=condition=Ready", &after, POD_LIMIT]).map(drop)
 }
 
-/// The ports that the host cannot reach. `vm::three` tests the other ports with unauthenticated clients.
+/// The ports that the host cannot reach. `vm::multi_node` tests the other ports with unauthenticated clients.
 fn random_datagrams_and_names_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
     let bash = static_bash(&rig.cluster.layout().cache())?;
     rig.cluster.registry().context("no registry")?.push(&bash)?;

@@ -1,5 +1,5 @@
 //! Five machines that come and go while clients write and read: any two are off, each is destroyed and replaced by a blank one, and
-//! then three are destroyed at once. `make campaign ONLY=turnover` runs it, for half an hour; `vm::recovery` shows as much of three
+//! then three are destroyed at once. `make campaign ONLY=turnover` runs it, for half an hour; `vm::extended::recovery` shows as much of three
 //! machines in `make long`.
 
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Years and enemies, where it takes more machines or more time than `vm::years` has. `make campaign ONLY=years` runs it.
+//! Years and enemies, where it takes more machines or more time than `vm::operations` has. `make campaign ONLY=years` runs it.
 
 mod backup;
 mod certificates;

@@ -1,4 +1,4 @@
-//! Replicated volumes, where it takes more time than `vm::replicated` has.
+//! Replicated volumes, where it takes more time than `vm::replicated_volumes` has.
 //!
 //! `make campaign ONLY=replicated` tells the stories, and arguments choose among them. `podium-e2e volume-failover` counts losses of a
 //! database's machine instead: `make campaign ONLY=failovers`.

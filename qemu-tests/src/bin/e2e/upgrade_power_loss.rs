@@ -10,7 +10,7 @@
 //!
 //! Most cuts leave what others have left: STATE differs by a few lines of a log, and an image that has no name yet by how much of it is
 //! there. What a boot depends on is what [`state_of`] tells, and each of those states boots once. That the store outlives a cut anywhere
-//! is also shown under load (`vm::power`), and that a name leads nowhere but to a whole image in `podium_init::slots`.
+//! is also shown under load (`vm::power_loss`), and that a name leads nowhere but to a whole image in `podium_init::slots`.
 //!
 //! What this does not show: cuts while the firmware writes its variables. An upgrade to a newer version needs none.
 

@@ -106,10 +106,8 @@ fn clients_stay_until_that_is_switched_off(rig: &mut Rig) -> anyhow::Result<()> 
 }
 
 fn the_node_has_its_ports(rig: &mut Rig) -> anyhow::Result<()> {
-    let script = format!(
-        "grep -q '^sctp ' /proc/modules && timeout 20 wget -qO- http://127.0.0.1:54323{WHO}"
-    );
-    let said = rig.until("SCTP's module, and the host port at loopback", |rig| {
+    let script = format!("timeout 20 wget -qO- http://127.0.0.1:54323{WHO}");
+    let said = rig.until("the host port at loopback", |rig| {
         rig.shell(NAMESPACE, "on-node", &script).map(Some)
     })?;
     ensure!(said.starts_with("a "), "{said}");

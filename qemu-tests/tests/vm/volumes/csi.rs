@@ -1,4 +1,4 @@
-//! What drivers of volumes need of the machine. The protocol is shown by the agent's tests, and a whole driver by `examples/disks`.
+//! What drivers of volumes need of the machine. The protocol is shown by the agent's tests, and a whole driver by `podium-e2e volumes`.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario};

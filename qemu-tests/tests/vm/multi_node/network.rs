@@ -7,11 +7,15 @@ use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, project};
 
 use super::ALL;
 
-pub(crate) const SCENARIOS: [Scenario; 6] = [
+pub(crate) const SCENARIOS: [Scenario; 4] = [
     ("the example runs on one node and its client on another", the_example_runs_beside_its_client),
     ("a pod finds a service on another node by name", a_pod_finds_a_service_by_name),
     ("a node reaches a pod of another node by the service", a_node_reaches_a_remote_pod),
     ("pods of every node reach those of every other", every_node_reaches_every_other),
+];
+
+/// These follow [`SCENARIOS`] and need WireGuard in the kernel.
+pub(crate) const WIREGUARD: [Scenario; 2] = [
     ("what fits the MTU passes whole and one byte more does not", the_mtu_is_right),
     ("nothing of the pods' traffic is seen in clear", nothing_is_seen_in_clear),
 ];

@@ -16,7 +16,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::registry::content::static_bash;
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, frozen};
+use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, native_options};
 use serde_json::Value;
 
 use requests::Told;
@@ -220,12 +220,12 @@ fn a_power_cut_is_known_soon(rig: &mut Rig) -> anyhow::Result<()> {
         known = cut.elapsed();
         Ok(())
     })?;
-    let (accelerator, _) = rig.cluster.accelerator();
+    let config = std::fs::read_to_string(rig.cluster.layout().machine_config())?;
     println!(
         "{} lost its power: known after {:.1}s (timings.factor {}), until then {} of {} requests failed",
         machine_name(victim),
         known.as_secs_f64(),
-        accelerator.timings_factor(),
+        podium_init::config::decode(&config)?.timings.factor,
         told.failed,
         told.sent
     );
@@ -263,14 +263,21 @@ fn an_update_that_asks_nobody_loses_requests(rig: &mut Rig) -> anyhow::Result<()
     Ok(())
 }
 
-#[test]
-fn nothing_is_lost_when_a_pod_leaves() -> anyhow::Result<()> {
-    let options = frozen("vm-withdrawal")?;
-    let mut rig = Rig::thaw(&options, 3)?;
-    rig.cluster.registry().context("no registry")?.push(&static_bash(&options.layout.cache())?)?;
-    rig.run(&USUAL)?;
-    if std::env::var_os(PODS).is_some() {
-        rig.run(&LONG)?;
+mod native {
+    use super::*;
+
+    #[test]
+    fn nothing_is_lost_when_a_pod_leaves() -> anyhow::Result<()> {
+        let options = native_options("native-endpoint-draining", 3)?;
+        let mut rig = Rig::boot(&options)?;
+        rig.cluster
+            .registry()
+            .context("no registry")?
+            .push(&static_bash(&options.layout.cache())?)?;
+        rig.run(&USUAL)?;
+        if std::env::var_os(PODS).is_some() {
+            rig.run(&LONG)?;
+        }
+        Ok(())
     }
-    Ok(())
 }

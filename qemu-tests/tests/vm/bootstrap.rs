@@ -2,8 +2,8 @@
 //!
 //! Every test boots blank disks of its own: forming is what only blank machines do.
 
-mod flood;
-mod worker;
+mod node_authorization;
+mod node_write_limits;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
@@ -14,7 +14,7 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::cluster::{Application, machine_address};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
-use podium_qemu_tests::scenario::{Rig, Scenario, blank, http_get, project};
+use podium_qemu_tests::scenario::{Rig, Scenario, http_get, native_options, project};
 
 /// Long enough for machines that could form a cluster, wrongly, to have done so: a right one takes them a few seconds.
 const LONG: Duration = Duration::from_secs(15);
@@ -127,39 +127,6 @@ fn replaced_disks_do_not_form_beside_a_survivor(rig: &mut Rig) -> anyhow::Result
     nobody_serves(rig, &[0, 1])
 }
 
-#[test]
-fn three_blank_machines_form_and_a_fourth_joins() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 8] = [
-        ("who is missing stands on the console", who_is_missing_stands_on_the_console),
-        ("two of three form nothing", two_of_three_form_nothing),
-        (
-            "the third makes it a cluster of three voters",
-            the_third_makes_it_a_cluster_of_three_voters,
-        ),
-        (
-            "the application runs, and every machine leads to it",
-            the_application_runs_and_every_machine_leads_to_it,
-        ),
-        ("a fourth joins as a worker", a_fourth_joins_as_a_worker),
-        (
-            "a worker's certificate is good for what is its own",
-            worker::a_workers_certificate_is_good_for_what_is_its_own,
-        ),
-        (
-            "a worker that writes all it may harms nobody",
-            flood::a_worker_that_writes_all_it_may_harms_nobody,
-        ),
-        (
-            "replaced disks do not form beside a survivor",
-            replaced_disks_do_not_form_beside_a_survivor,
-        ),
-    ];
-    let manifests = vec![project().join("qemu-tests/tests/vm/forming/application.yaml")];
-    let application = Application { manifests, ..Application::default() };
-    let options = ClusterOptions { machines: 4, application, ..blank("vm-forming")? };
-    Rig::prepare(&options)?.run(&scenarios)
-}
-
 fn a_chain_forms_nothing_and_says_why(rig: &mut Rig) -> anyhow::Result<()> {
     rig.cluster.change_links(&LinkFault::Cut(between(0, 2)))?;
     rig.cluster.power_on()?;
@@ -223,31 +190,71 @@ fn a_split_that_heals_leaves_one_cluster(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-fn cut_links_and_dying_proposers_never_make_two() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 5] = [
-        ("a chain forms nothing and says why", a_chain_forms_nothing_and_says_why),
-        (
-            "another token is refused and named on both sides",
-            another_token_is_refused_and_named_on_both_sides,
-        ),
-        ("a split forms nothing", a_split_forms_nothing),
-        (
-            "a proposer that dies half-way finishes when it is back",
-            a_proposer_that_dies_half_way_finishes_when_it_is_back,
-        ),
-        ("a split that heals leaves one cluster", a_split_that_heals_leaves_one_cluster),
-    ];
-    let options = ClusterOptions {
-        machines: 4,
-        registry: false,
-        adjust_one: |machine, config| {
-            if machine == STRANGER {
-                config.cluster.token = "A".repeat(43);
-                config.cluster.peers = vec![machine_address(0).to_string()];
-            }
-        },
-        ..blank("vm-forming-cuts")?
-    };
-    Rig::prepare(&options)?.run(&scenarios)
+mod native {
+    use super::*;
+
+    #[test]
+    fn three_blank_machines_form_and_a_fourth_joins() -> anyhow::Result<()> {
+        let scenarios: [Scenario; 8] = [
+            ("who is missing stands on the console", who_is_missing_stands_on_the_console),
+            ("two of three form nothing", two_of_three_form_nothing),
+            (
+                "the third makes it a cluster of three voters",
+                the_third_makes_it_a_cluster_of_three_voters,
+            ),
+            (
+                "the application runs, and every machine leads to it",
+                the_application_runs_and_every_machine_leads_to_it,
+            ),
+            ("a fourth joins as a worker", a_fourth_joins_as_a_worker),
+            (
+                "a worker's certificate is good for what is its own",
+                node_authorization::a_workers_certificate_is_good_for_what_is_its_own,
+            ),
+            (
+                "a worker that writes all it may harms nobody",
+                node_write_limits::a_worker_that_writes_all_it_may_harms_nobody,
+            ),
+            (
+                "replaced disks do not form beside a survivor",
+                replaced_disks_do_not_form_beside_a_survivor,
+            ),
+        ];
+        let manifests = vec![project().join("qemu-tests/fixtures/bootstrap/application.yaml")];
+        let application = Application { manifests, ..Application::default() };
+        let options = ClusterOptions { application, ..native_options("native-bootstrap", 4)? };
+        Rig::prepare(&options)?.run(&scenarios)
+    }
+
+    mod extended {
+        use super::*;
+
+        #[test]
+        fn cut_links_and_dying_proposers_never_make_two() -> anyhow::Result<()> {
+            let scenarios: [Scenario; 5] = [
+                ("a chain forms nothing and says why", a_chain_forms_nothing_and_says_why),
+                (
+                    "another token is refused and named on both sides",
+                    another_token_is_refused_and_named_on_both_sides,
+                ),
+                ("a split forms nothing", a_split_forms_nothing),
+                (
+                    "a proposer that dies half-way finishes when it is back",
+                    a_proposer_that_dies_half_way_finishes_when_it_is_back,
+                ),
+                ("a split that heals leaves one cluster", a_split_that_heals_leaves_one_cluster),
+            ];
+            let options = ClusterOptions {
+                registry: false,
+                adjust_one: |machine, config| {
+                    if machine == STRANGER {
+                        config.cluster.token = "A".repeat(43);
+                        config.cluster.peers = vec![machine_address(0).to_string()];
+                    }
+                },
+                ..native_options("native-bootstrap-cuts", 4)?
+            };
+            Rig::prepare(&options)?.run(&scenarios)
+        }
+    }
 }

@@ -1,11 +1,8 @@
 //! What comes to machines, and to people, without a registry.
 
-use std::process::Command;
-
-use anyhow::{Context as _, ensure};
-use podium_local_cluster::debian;
+use anyhow::ensure;
 use podium_local_cluster::registry::content;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, image, podium, refused};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, refused};
 use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: [Scenario; 1] =
@@ -37,22 +34,4 @@ fn a_loaded_image_runs_everywhere(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["delete", "pod", "-l", "app=loaded"])?;
     rig.podium(&["unload", IMAGE])?;
     refused(rig.podium(&["unload", IMAGE]), "is not loaded").map(drop)
-}
-
-/// It needs the image, and no machine.
-#[test]
-fn a_release_is_whole() -> anyhow::Result<()> {
-    let (work, image) = (tempfile::tempdir()?, image()?.display().to_string());
-    let out = work.path().join("release").display().to_string();
-    podium(&["release", &out, "--image", &image, "--throw-away-key"])?;
-    let lines = "
-        openssl pkeyutl -verify -pubin -inkey THROW-AWAY-KEY.pub -rawin -in SHA256SUMS -sigfile SHA256SUMS.sig
-        sha256sum --check --quiet SHA256SUMS
-        cmp podium-*.efi \"$0\"/podium-*.efi
-        tar -xzf podium-*-linux-amd64.tar.gz -C ..; tar -xzf podium-*-image.tar.gz -C ..
-        test -s ../share/man/man1/podium-load.1; test -s ../share/bash-completion/completions/podium
-        ../bin/podium image iso ../again.iso --image ../image; cmp podium-*.iso ../again.iso";
-    let mut shell = Command::new("sh");
-    shell.args(["-exc", lines, &image]).current_dir(&out);
-    debian::run(shell).context("what a user does with a release").map(drop)
 }

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, frozen};
+use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, native_options};
 use podium_qemu_tests::terminal::Terminal;
 use serde_json::Value;
 
@@ -347,32 +347,36 @@ fn an_end_without_a_node_program_is_reported_exactly(rig: &mut Rig) -> anyhow::R
     Ok(())
 }
 
-#[test]
-fn what_is_killed_comes_back_and_the_rest_stays() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 8] = [
-        ("pods of every kind come to run", pods_of_every_kind_come_to_run),
-        ("exec gives a terminal", exec_gives_a_terminal),
-        (
-            "run feeds a program and shows all that it says",
-            run_feeds_a_program_and_shows_all_that_it_says,
-        ),
-        (
-            "a killed container is started again, alone and without a registry",
-            a_killed_container_is_started_again_alone_and_without_a_registry,
-        ),
-        (
-            "a pod without its shim is killed whole and started again",
-            a_pod_without_its_shim_is_killed_whole_and_started_again,
-        ),
-        ("containers outlive the node program", containers_outlive_the_node_program),
-        (
-            "a spoiled record of addresses costs neither pods theirs nor the node its start",
-            a_spoiled_record_of_addresses_costs_neither_pods_theirs_nor_the_node_its_start,
-        ),
-        (
-            "an end without a node program is reported exactly",
-            an_end_without_a_node_program_is_reported_exactly,
-        ),
-    ];
-    Rig::thaw(&frozen("vm-kills")?, 1)?.run(&scenarios)
+mod native {
+    use super::*;
+
+    #[test]
+    fn what_is_killed_comes_back_and_the_rest_stays() -> anyhow::Result<()> {
+        let scenarios: [Scenario; 8] = [
+            ("pods of every kind come to run", pods_of_every_kind_come_to_run),
+            ("exec gives a terminal", exec_gives_a_terminal),
+            (
+                "run feeds a program and shows all that it says",
+                run_feeds_a_program_and_shows_all_that_it_says,
+            ),
+            (
+                "a killed container is started again, alone and without a registry",
+                a_killed_container_is_started_again_alone_and_without_a_registry,
+            ),
+            (
+                "a pod without its shim is killed whole and started again",
+                a_pod_without_its_shim_is_killed_whole_and_started_again,
+            ),
+            ("containers outlive the node program", containers_outlive_the_node_program),
+            (
+                "a spoiled record of addresses costs neither pods theirs nor the node its start",
+                a_spoiled_record_of_addresses_costs_neither_pods_theirs_nor_the_node_its_start,
+            ),
+            (
+                "an end without a node program is reported exactly",
+                an_end_without_a_node_program_is_reported_exactly,
+            ),
+        ];
+        Rig::boot(&native_options("native-kills", 1)?)?.run(&scenarios)
+    }
 }

@@ -1,6 +1,6 @@
 //! PostgreSQL on a replicated volume loses its machine three times under a writer, and no transaction that it has acknowledged.
 //!
-//! More losses, and disks that lose what was not flushed: `examples/replicated`.
+//! More losses, and disks that lose what was not flushed: `podium-e2e replicated-volumes`.
 
 mod extended;
 

@@ -1,4 +1,4 @@
-//! Tokens, and which images a pod may use. That machines come and stay out by tokens is a story of `examples/years`.
+//! Tokens, and which images a pod may use. That machines come and stay out by tokens is a story of `podium-e2e operations`.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::cluster::GATEWAY;

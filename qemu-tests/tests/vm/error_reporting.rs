@@ -8,7 +8,7 @@ use podium_init::config::document;
 use podium_local_cluster::registry::content;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{
-    BOOT_LIMIT, CLIENT, FILL, POD_LIMIT, Rig, Scenario, blank, wait_console,
+    BOOT_LIMIT, CLIENT, FILL, POD_LIMIT, Rig, Scenario, blank, frozen, native_options, wait_console,
 };
 
 /// What kubectl prints when it is fed something wrong: all of it.
@@ -248,10 +248,10 @@ fn a_damaged_layer_and_its_repair(rig: &mut Rig) -> anyhow::Result<()> {
 fn a_pod_that_fits_no_node(rig: &mut Rig) -> anyhow::Result<()> {
     let all = "
 {apiVersion: v1, kind: Pod, metadata: {name: too-big}, spec: {containers: [
-  {name: c, image: busybox, resources: {requests: {memory: 64Gi}}}]}}
+  {name: c, image: busybox, resources: {requests: {memory: 64Ti}}}]}}
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: far-too-big}, spec: {containers: [
-  {name: c, image: busybox, resources: {requests: {memory: 64Gi, cpu: 100}}}]}}
+  {name: c, image: busybox, resources: {requests: {memory: 64Ti, cpu: 10000}}}]}}
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: elsewhere}, spec: {nodeSelector: {disk: fast}, containers: [
   {name: c, image: busybox}]}}
@@ -397,60 +397,79 @@ fn strange_authority(config: &mut document::Document) {
 }
 
 #[test]
-fn what_is_wrong_is_said() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 13] = [
+fn full_disk_is_reported_and_survived() -> anyhow::Result<()> {
+    let scenarios: [Scenario; 2] = [
         ("pods come to run", pods_come_to_run),
-        ("malformed YAML", malformed_yaml),
-        ("an unknown field", an_unknown_field),
-        ("a wrong type", a_wrong_type),
-        ("an invalid name", an_invalid_name),
-        ("a missing namespace", a_missing_namespace),
-        ("a pod without containers", a_pod_without_containers),
-        ("a field that is not supported", a_field_that_is_not_supported),
-        ("an image that is not there", an_image_that_is_not_there),
-        ("a registry with a wrong certificate", a_registry_with_a_wrong_certificate),
-        ("a damaged layer, and its repair", a_damaged_layer_and_its_repair),
-        ("a pod that fits no node", a_pod_that_fits_no_node),
         ("a full disk is survived and told", a_full_disk_is_survived_and_told),
     ];
-    let options = ClusterOptions { adjust: strange_authority, ..blank("vm-input")? };
-    Rig::boot(&options)?.run(&scenarios)
+    Rig::thaw(&frozen("vm-full-disk")?, 1)?.run(&scenarios)
 }
 
-#[test]
-fn a_wrong_machine_config_is_named_on_the_console() -> anyhow::Result<()> {
-    let options = ClusterOptions { registry: false, ..blank("vm-input-config")? };
-    let mut cluster = Cluster::prepare(&options)?;
-    let path = options.layout.machine_config();
-    let good = std::fs::read_to_string(&path)?;
-    let unknown = good.replace("kind: MachineConfig\n", "kind: MachineConfig\nclustre: {}\n");
-    let token =
-        good.lines().find(|line| line.trim_start().starts_with("token: ")).context("a token")?;
-    let short = good.replace(token, "  token: c2hvcnQtdG9rZW4");
-    for (config, reason) in [
-        (
-            &unknown,
-            "clustre (line 3): unknown key; known here: apiVersion, kind, cluster, machine, registries, imageSignatures, netboot, timings",
-        ),
-        (&short, "cluster.token (line 5): must hold at least 128 bits, found 88"),
-    ] {
-        std::fs::write(&path, config)?;
-        cluster.power_on()?;
-        let line = wait_console(&mut cluster, "] config ")?;
-        ensure!(line.ends_with(&format!("!! {reason}")), "{line}\nnot\n{reason}");
-        let line = wait_console(&mut cluster, "] node ")?;
-        ensure!(line.ends_with("!! not started: there is no usable config"), "{line}");
-        wait_console(&mut cluster, "address 10.77.0.10 on eth0")?;
-        let limit = cluster.patient(Duration::from_secs(30));
-        ensure!(cluster.machine(0).shut_down(limit)?, "the power button does nothing");
+mod native {
+    use super::*;
+
+    #[test]
+    fn what_is_wrong_is_said() -> anyhow::Result<()> {
+        let scenarios: [Scenario; 12] = [
+            ("pods come to run", pods_come_to_run),
+            ("malformed YAML", malformed_yaml),
+            ("an unknown field", an_unknown_field),
+            ("a wrong type", a_wrong_type),
+            ("an invalid name", an_invalid_name),
+            ("a missing namespace", a_missing_namespace),
+            ("a pod without containers", a_pod_without_containers),
+            ("a field that is not supported", a_field_that_is_not_supported),
+            ("an image that is not there", an_image_that_is_not_there),
+            ("a registry with a wrong certificate", a_registry_with_a_wrong_certificate),
+            ("a damaged layer, and its repair", a_damaged_layer_and_its_repair),
+            ("a pod that fits no node", a_pod_that_fits_no_node),
+        ];
+        let options =
+            ClusterOptions { adjust: strange_authority, ..native_options("native-errors", 1)? };
+        Rig::boot(&options)?.run(&scenarios)
     }
-    std::fs::write(&path, &good)?;
-    cluster.power_on()?;
-    cluster.wait_ready(BOOT_LIMIT, |_| {})?;
-    // From now on there is a last good one.
-    cluster.machine(0).cut_power()?;
-    std::fs::write(&path, &unknown)?;
-    cluster.power_on()?;
-    wait_console(&mut cluster, "!! running with the last good config, from STATE")?;
-    cluster.wait_ready(BOOT_LIMIT, |_| {})
+}
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn a_wrong_machine_config_is_named_on_the_console() -> anyhow::Result<()> {
+        let options = ClusterOptions { registry: false, ..blank("vm-input-config")? };
+        let mut cluster = Cluster::prepare(&options)?;
+        let path = options.layout.machine_config();
+        let good = std::fs::read_to_string(&path)?;
+        let unknown = good.replace("kind: MachineConfig\n", "kind: MachineConfig\nclustre: {}\n");
+        let token = good
+            .lines()
+            .find(|line| line.trim_start().starts_with("token: "))
+            .context("a token")?;
+        let short = good.replace(token, "  token: c2hvcnQtdG9rZW4");
+        for (config, reason) in [
+            (
+                &unknown,
+                "clustre (line 3): unknown key; known here: apiVersion, kind, cluster, machine, registries, imageSignatures, netboot, timings",
+            ),
+            (&short, "cluster.token (line 5): must hold at least 128 bits, found 88"),
+        ] {
+            std::fs::write(&path, config)?;
+            cluster.power_on()?;
+            let line = wait_console(&mut cluster, "] config ")?;
+            ensure!(line.ends_with(&format!("!! {reason}")), "{line}\nnot\n{reason}");
+            let line = wait_console(&mut cluster, "] node ")?;
+            ensure!(line.ends_with("!! not started: there is no usable config"), "{line}");
+            wait_console(&mut cluster, "address 10.77.0.10 on eth0")?;
+            let limit = cluster.patient(Duration::from_secs(30));
+            ensure!(cluster.machine(0).shut_down(limit)?, "the power button does nothing");
+        }
+        std::fs::write(&path, &good)?;
+        cluster.power_on()?;
+        cluster.wait_ready(BOOT_LIMIT, |_| {})?;
+        // From now on there is a last good one.
+        cluster.machine(0).cut_power()?;
+        std::fs::write(&path, &unknown)?;
+        cluster.power_on()?;
+        wait_console(&mut cluster, "!! running with the last good config, from STATE")?;
+        cluster.wait_ready(BOOT_LIMIT, |_| {})
+    }
 }

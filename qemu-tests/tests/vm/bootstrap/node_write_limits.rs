@@ -11,7 +11,7 @@ use podium_qemu_tests::scenario::Rig;
 use serde_json::{Value, json};
 
 use super::ALL;
-use super::worker::{WORKER, credential};
+use super::node_authorization::{WORKER, credential};
 
 /// At each voter, for each kind of write: six of the eight connections that a node may have there.
 const WRITERS: usize = 2;

@@ -1,4 +1,4 @@
-//! A backup into one file, and what is said of one that fails. That it comes back, the story `backup` of `examples/years` shows.
+//! A backup into one file, and what is said of one that fails. That it comes back, the story `backup` of `podium-e2e operations` shows.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, refused};

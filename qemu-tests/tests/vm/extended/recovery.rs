@@ -1,5 +1,5 @@
 //! Two of three machines are lost. One command has the third go on, and the two never make a second truth of what they had. Then one
-//! is destroyed, and a blank one gets its vote. Of five machines `examples/turnover.rs` shows more.
+//! is destroyed, and a blank one gets its vote. Of five machines `podium-e2e node-replacement` shows more.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use anyhow::ensure;
 use podium_init::recovery::{LOST_PARAMETER, PATH};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
-use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, frozen};
+use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, native_options};
 use serde_json::{Value, json};
 
 const ALL: [u16; 3] = [0, 1, 2];
@@ -21,11 +21,6 @@ const SCENARIOS: [Scenario; 4] = [
     ("the lost come back together and make no second truth", the_lost_make_no_second_truth),
     ("a blank machine votes in the place of a destroyed one", a_blank_machine_gets_the_vote),
 ];
-
-#[test]
-fn one_of_three_machines_goes_on() -> anyhow::Result<()> {
-    Rig::thaw(&frozen("vm-recovery")?, 3)?.run(&SCENARIOS)
-}
 
 fn what_is_known_is_read(rig: &mut Rig) -> anyhow::Result<()> {
     let node = format!("spec:\n  nodeName: {}", machine_name(SURVIVOR));
@@ -114,4 +109,13 @@ fn a_blank_machine_gets_the_vote(rig: &mut Rig) -> anyhow::Result<()> {
     let there = rig.written(destroyed)?;
     ensure!(there.contains("before"), "{there:?}");
     Ok(())
+}
+
+mod native {
+    use super::*;
+
+    #[test]
+    fn one_of_three_machines_goes_on() -> anyhow::Result<()> {
+        Rig::boot(&native_options("native-recovery", 3)?)?.run(&SCENARIOS)
+    }
 }
