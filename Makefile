@@ -11,6 +11,8 @@ FRESH ?= 0
 # With fewer, what is promised for 99 of 100 cases would be asked of all.
 LOSSES ?= 106
 MINUTES ?= 60
+# The previous release, 0.1.0.
+FROM ?= fd8940a
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 AS_ROOT := $(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E")
@@ -32,7 +34,7 @@ BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
 # A router and an NFS server that others have written.
 PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
 RELEASE_PACKAGES = qemu-utils xorriso
-TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
+TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip swtpm systemd-boot-efi umoci zstd
 
 # What each stage of `make test` may take: seconds on two processors, with nothing built before. One that needs more is a stage to
 # look at, not a number to raise. `lint` builds what the tests are, `image` what ships; `unit` runs beside `image`, `vm` beside `spare`.
@@ -69,7 +71,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
@@ -77,6 +79,7 @@ help:
 	@echo "make release all that is published, in $(RELEASED) (PODIUM_RELEASE_KEY=FILE, or THROW_AWAY=1)"
 	@echo "make test    everything that CI checks"
 	@echo "make long    the scenarios, planted bugs and seeds that CI has no time for"
+	@echo "make upgrade-test  upgrade from an earlier commit (FROM=$(FROM); PARTS=rolling,backup,disks,module)"
 	@echo "make campaign  look for mistakes for an hour (MINUTES=$(MINUTES))"
 	@echo "make bench   measure the figures of docs/benchmarks.md again"
 	@echo "make scale   the control plane under hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
@@ -237,6 +240,11 @@ long: simulator image test-deps
 	PODIUM_KILLS=20 $(call e2e,$(LONG) + (binary(=vm) & test(/^process_restart::/)))
 	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)
 	$(MAKE) --no-print-directory sim-all loss-all SEEDS=300 FRESH=50
+
+# Upgrades from the commit FROM, whose CLI and image are built once: docs/internals/upgrade-test.md.
+upgrade-test: image test-deps
+	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) cargo run --locked -p podium-qemu-tests --bin podium-e2e -- \
+	release-upgrade --from $(FROM) $(if $(PARTS),--parts $(PARTS))
 
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.
 bench: image test-deps
