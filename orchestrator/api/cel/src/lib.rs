@@ -13,6 +13,7 @@
 
 mod child;
 mod confinement;
+pub mod expressions;
 mod language;
 mod pool;
 mod rules;

@@ -8,7 +8,6 @@ use std::ffi::OsString;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::BoxFuture;
-use podium_api::expressions::{Access, Evaluation, Expressions, Stopped};
 use podium_types::object;
 use podium_types::time::InstantExt as _;
 use podium_types::validation::Cause;
@@ -17,6 +16,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Limits;
+use crate::expressions::{Access, Evaluation, Expressions, Stopped};
 use crate::wire::{self, Evaluated, Objection, Request};
 
 use process::{End, Process};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Either, join_all, select};
-use podium_api::expressions::{Access, Evaluation, Expressions, Stopped};
+use podium_cel::expressions::{Access, Evaluation, Expressions, Stopped};
 use podium_cel::{Limits, Pool};
 use serde_json::{Value, json};
 

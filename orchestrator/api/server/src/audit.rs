@@ -11,7 +11,7 @@
 //! Invariants: no request waits for a sink; what a sink does not take in time is dropped, counted and said. No token that the API
 //! gives or is shown, and no machine's config, is in an event. Strangers make few events, so they cannot wash others out.
 //!
-//! Deliberately elsewhere: what a path asks for (`http::asked`), and following an answer to its end (`http::audited`).
+//! Deliberately elsewhere: what a path asks for (`request_info`), and following an answer to its end (`http::audited`).
 
 mod delivery;
 pub mod files;
@@ -34,9 +34,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::callbacks::Callee;
-use crate::http::asked::Asked;
+use crate::environment::Environment;
 use crate::memory::Memory;
-use crate::pipeline::Pipeline;
+use crate::request_info::Asked;
 
 use policy::Policy;
 use queue::{Queue, Sink};
@@ -50,7 +50,7 @@ const STRANGER_BURST: u32 = 200;
 
 /// Writes down the requests of one server.
 pub(crate) struct Auditor {
-    pipeline: Pipeline,
+    environment: Environment,
     /// Where sinks are served: not on the strangers' thread.
     home: Handle,
     key: String,
@@ -79,9 +79,9 @@ struct Strangers {
 }
 
 impl Auditor {
-    pub(crate) fn new(pipeline: Pipeline, home: Handle) -> Arc<Self> {
+    pub(crate) fn new(environment: Environment, home: Handle) -> Arc<Self> {
         Arc::new(Self {
-            pipeline,
+            environment,
             home,
             key: ObjectKey::new(resources::AUDIT_LOGS, "", CLUSTER).storage_key(),
             setup: Memory::default(),
@@ -109,7 +109,7 @@ impl Auditor {
         let verdict = setup.policy.verdict(origin.user, asked)?;
         let left_out = match origin.is_stranger() {
             true => {
-                let now = self.pipeline.now().monotonic;
+                let now = self.environment.clock.now().monotonic;
                 self.strangers.lock().unwrap_or_else(PoisonError::into_inner).let_in(now)?
             }
             false => 0,
@@ -119,7 +119,7 @@ impl Auditor {
     }
 
     fn setup(&self) -> Option<Arc<Setup>> {
-        let state = self.pipeline.store().local();
+        let state = self.environment.store.local();
         let record = state.get(&self.key)?;
         let read = || Setup::read(&record.value).map(Arc::new);
         Option::clone(&self.setup.recall(&self.key, || std::iter::once(record), |_| read()))

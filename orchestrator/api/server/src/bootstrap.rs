@@ -13,8 +13,8 @@ use podium_types::kinds::scheduling::priority_class::SYSTEM;
 use podium_types::{ObjectKey, Step, namespace};
 use serde_json::{Value, json};
 
-use crate::auth::User;
-use crate::auth::rbac::defaults;
+use crate::authentication::User;
+use crate::authorization::rbac::defaults;
 use crate::calls;
 use crate::pipeline::{Pipeline, Target, WriteOptions};
 use crate::status::Status;

@@ -9,7 +9,7 @@ use podium_types::containment::{Panic, contain_future};
 use podium_types::{ObjectKey, Step, object};
 use serde_json::{Value, json};
 
-use crate::auth::User;
+use crate::authentication::User;
 use crate::panics::COMPONENT;
 use crate::patch::Patch;
 use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};

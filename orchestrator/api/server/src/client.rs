@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use podium_types::{ObjectKey, Step};
 use serde_json::Value;
 
-use crate::auth::User;
+use crate::authentication::User;
 use crate::calls;
 use crate::pipeline::{Pipeline, ReadOptions};
 use crate::status::Status;

@@ -14,7 +14,6 @@
 //! Between route and answer, requests take `turns`. What each has `asked` for is read once; it is `audited` and `metered` from outside. Before all of it stands `browser`, with the web page.
 
 mod aggregation;
-pub(crate) mod asked;
 mod audited;
 mod browser;
 mod certificates;
@@ -26,7 +25,6 @@ mod impersonation;
 mod metered;
 mod metrics;
 mod pages;
-mod query;
 mod quiet;
 mod receive;
 mod reply;
@@ -49,22 +47,23 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::audit::Auditor;
-use crate::auth::person::{PEOPLE, is_on_record};
-use crate::auth::{Subject, User};
-use crate::certifier::Certifier;
+use crate::authentication::User;
+use crate::authentication::certificate_signer::Certifier;
+use crate::authentication::oidc::Providers;
+use crate::authentication::person::{PEOPLE, is_on_record};
+use crate::authorization::Subject;
 use crate::machines::MachineStreams;
 use crate::pipeline::Pipeline;
+use crate::query::Query;
 use crate::registry::Resources;
-use crate::sign_in::Providers;
+use crate::request_info::{self, Asked, Reader};
 use crate::status::Status;
 use crate::streams::PodStreams;
 
-use asked::{Asked, Reader};
 use connection::clients::{Clients, Memory};
 use forms::{compress, negotiate};
 use metered::Meter;
 use pages::{discovery, health, openapi, openid, prometheus, recovery, rotation};
-use query::Query;
 use route::Route;
 use streams::websocket;
 use turns::Turns;
@@ -78,7 +77,6 @@ pub use pages::prometheus::MoreMetrics;
 pub use pages::recovery::Recovery;
 pub use pages::rotation::{Rotation, RotationOrder};
 pub use reply::Reply;
-pub(crate) use streams::proxy::endpoints;
 
 /// Everything that answers requests. Shared by all connections.
 pub struct Server {
@@ -157,9 +155,10 @@ impl Server {
     ) -> Arc<Self> {
         let clients = Clients::new(limits);
         let closing = watch::Sender::new(false);
-        let providers = Arc::new(Providers::new(Handle::current()));
+        let issuer = pipeline.config().issuer.clone();
+        let providers = Arc::new(Providers::new(pipeline.environment(), issuer, Handle::current()));
         Arc::new(Self {
-            auditor: Auditor::new(pipeline.clone(), Handle::current()),
+            auditor: Auditor::new(pipeline.environment(), Handle::current()),
             pipeline: pipeline.with_providers(Arc::clone(&providers)),
             providers,
             streams,
@@ -370,7 +369,7 @@ impl Server {
 
     /// What is not a resource.
     async fn handle_path(&self, context: &Context<'_>, route: &Route) -> Result<Reply, Status> {
-        let verb = asked::on_path(context.method);
+        let verb = request_info::on_path(context.method);
         self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
         if verb != "get" && !matches!(route, Route::Nowhere | Route::NoResource) {
             return Err(Status::method_not_allowed_on_path());

@@ -17,15 +17,15 @@
 
 pub mod admission;
 pub mod audit;
-pub mod auth;
+pub mod authentication;
+pub mod authorization;
 pub mod bootstrap;
 pub mod bugs;
 pub mod callbacks;
 pub mod calls;
-pub mod certifier;
 pub mod changes;
 pub mod client;
-pub mod expressions;
+mod environment;
 mod fairness;
 pub mod http;
 pub mod machines;
@@ -33,19 +33,30 @@ mod memory;
 pub mod panics;
 pub mod patch;
 pub mod pipeline;
+mod query;
 pub mod registry;
+mod request_info;
 pub mod rotation;
 pub mod scaling;
 pub mod seams;
+mod service_endpoints;
 pub mod share;
 pub mod shipped;
-mod sign_in;
 pub mod status;
+mod stored_objects;
 pub mod streams;
-pub mod tokens;
 mod versions;
 
-pub use auth::User;
+// Former paths.
+pub mod auth {
+    pub use crate::authentication::{
+        admin_keys as administrators, client_certificate as certificate, *,
+    };
+    pub use crate::authorization::*;
+}
+pub use authentication::{certificate_signer as certifier, tokens};
+
+pub use authentication::User;
 pub use pipeline::{Pipeline, Target};
 pub use podium_types::Resource;
 pub use status::Status;

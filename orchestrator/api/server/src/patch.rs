@@ -26,6 +26,9 @@ pub use strategic::apply as apply_strategic;
 pub(crate) use compare::differ;
 pub(crate) use merge::{added, duplicate};
 
+/// The field manager of objects bundled with the image. It yields its fields without a conflict.
+pub(crate) const IMAGE_MANAGER: &str = "podium-image";
+
 /// A patch, by the language it is in.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Patch {

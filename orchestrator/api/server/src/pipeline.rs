@@ -12,6 +12,7 @@
 //!
 //! No I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`Ids`] are handed in.
 
+pub(crate) mod admission_chain;
 mod admit;
 mod allocation;
 mod apply;
@@ -49,29 +50,28 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use futures::future::{Either, select};
+use podium_cel::expressions::{Expressions, NoExpressions};
 use podium_store::{Guard, Outcome, StoreHandle, Transaction, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::resource::{Action, Subresource};
 use podium_types::{GroupResource, Kind, Now, ObjectKey, Resource};
 
-use crate::admission::pod_security::Level;
-use crate::admission::{Admission, WebhookCalls};
 use crate::audit::notes::note;
-use crate::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject, User};
+use crate::authentication::User;
+use crate::authentication::oidc::Providers;
+use crate::authentication::tokens::{self, KeyRing};
+use crate::authorization::{Attributes, Authorizer, ClusterRules, Decision, Subject};
 use crate::bugs::Bugs;
 use crate::callbacks::{Callbacks, NoCallbacks};
-use crate::expressions::{Expressions, NoExpressions};
+use crate::environment::Environment;
+use crate::pipeline::admission_chain::{Admission, Level, WebhookCalls};
 use crate::registry::{Registry, Resources};
 use crate::seams::{Beats, Clock, Ids, Leaders};
-use crate::sign_in::Providers;
 use crate::status::Status;
-use crate::tokens::{self, KeyRing};
 
 use charge::Turns;
 use room::Alarm;
 use write::Write;
-
-pub(crate) use room::mebibytes;
 
 pub use decode::Input;
 pub use delete::Deleted;
@@ -240,16 +240,15 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// A pipeline with the built-in rules and stages.
-    #[must_use]
-    pub fn new(
+    /// A pipeline with the built-in authorizer and the given admission plugins.
+    pub(crate) fn from_parts(
         store: Arc<dyn StoreHandle>,
         clock: Arc<dyn Clock>,
         ids: Arc<dyn Ids>,
+        admission: Admission,
         config: Config,
     ) -> Self {
         let authorizer = Arc::new(ClusterRules::default());
-        let admission = Admission::new(config.pod_security);
         let registry = Registry::default();
         Self {
             store,
@@ -371,6 +370,14 @@ impl Pipeline {
         let resources = self.resources();
         let resource = resources.stored(names).ok_or_else(Status::no_such_resource)?;
         Ok(Target::collection(Arc::clone(resource), namespace))
+    }
+
+    pub(crate) fn environment(&self) -> Environment {
+        Environment {
+            store: Arc::clone(&self.store),
+            clock: Arc::clone(&self.clock),
+            callbacks: Arc::clone(&self.outside.callbacks),
+        }
     }
 
     /// The store below.

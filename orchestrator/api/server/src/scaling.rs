@@ -5,7 +5,7 @@ use std::sync::Arc;
 use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
 use podium_types::{Resource, object};
 
-use crate::auth::User;
+use crate::authentication::User;
 use crate::pipeline::{Pipeline, ReadOptions, Target};
 use crate::status::Status;
 

@@ -37,7 +37,6 @@ mod telling;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub(crate) use claims::lookup;
 pub use feed::{Feed, FeedError, Feeds, PATIENCE, REMINDER, RETRY};
 pub use lenders::lenders;
 pub use telling::{Parcel, Piece, Telling};

@@ -2,7 +2,7 @@
 //! Ingresses and Gateways.
 //!
 //! A definition is the image's until somebody else writes its spec. Until then an image with a higher [`NUMBER`] renews it, and none
-//! takes it back to a lower one; afterwards it is left alone. Its fields are nobody's who would object ([`MANAGER`]), so that the
+//! takes it back to a lower one; afterwards it is left alone. Its fields are nobody's who would object ([`IMAGE_MANAGER`]), so that the
 //! definitions of a project can be applied over it as that project says.
 //!
 //! Schemas have no descriptions and no rules in CEL: kinds that nobody uses cost their text, and no process.
@@ -14,7 +14,8 @@ use podium_types::kinds::networking::ingress_class::{DEFAULT_ANNOTATION, default
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-use crate::auth::User;
+use crate::authentication::User;
+use crate::patch::IMAGE_MANAGER;
 use crate::pipeline::{Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
@@ -28,8 +29,6 @@ const DEFINITIONS: &[&str] = &[
 const NUMBER: &str = "podium.dev/shipped";
 /// The annotation that says which generation it had when an image wrote it last.
 const GENERATION: &str = "podium.dev/shipped-generation";
-/// Who owns the fields of what is shipped, and yields them to whoever applies something else.
-pub(crate) const MANAGER: &str = "podium-image";
 
 /// Whether an object may need what is shipped before it can be made.
 #[must_use]
@@ -114,7 +113,7 @@ fn classes(state: &View) -> [(ObjectKey, Value); 2] {
 /// Makes an object, or replaces the one whose version it has.
 async fn write(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
     let (user, target) = (User::system("bootstrap"), pipeline.target(key)?);
-    let options = WriteOptions { manager: MANAGER.to_owned(), ..WriteOptions::default() };
+    let options = WriteOptions { manager: IMAGE_MANAGER.to_owned(), ..WriteOptions::default() };
     let written = if object::uid(&object).is_empty() {
         pipeline.create(&user, &Target { name: "", ..target }, object.into(), &options).await
     } else {

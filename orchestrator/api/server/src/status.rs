@@ -14,7 +14,6 @@ use podium_types::{GroupResource, Kind, OsRefusal};
 use serde_json::{Map, Value, json};
 
 use crate::patch::Conflict;
-use crate::pipeline::mebibytes;
 use crate::seams::Silence;
 
 /// The cause of a [`Status::leaderless`], for programs.
@@ -502,4 +501,10 @@ pub fn success(resource: &GroupResource, name: &str, uid: &str) -> Value {
     json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details.to_json(),
     })
+}
+
+/// With one digit behind the point.
+pub(crate) fn mebibytes(bytes: u64) -> String {
+    let tenths = bytes.saturating_mul(10) / (1024 * 1024);
+    format!("{}.{}", tenths / 10, tenths % 10)
 }

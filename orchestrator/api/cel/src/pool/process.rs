@@ -11,7 +11,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use podium_api::expressions::Stopped;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -19,6 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::Limits;
+use crate::expressions::Stopped;
 use crate::wire::{self, ANSWER_BYTES_MAX, Request};
 
 /// Of the schemas that a child knows, as JSON: a hundred large ones. Beyond it, it forgets all.

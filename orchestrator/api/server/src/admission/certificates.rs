@@ -7,9 +7,8 @@ use podium_types::validation::{Cause, CauseReason};
 use serde_json::{Value, json};
 
 use super::{Mutating, Operation, Review, Validating};
-use crate::auth::MASTERS;
-use crate::auth::certificate_request::{CLIENT_SIGNER, CertificateRequest};
-use crate::pipeline::review::user_info;
+use crate::authentication::certificate_request::{CLIENT_SIGNER, CertificateRequest};
+use crate::authentication::{MASTERS, user_info};
 use crate::status::Status;
 
 /// See the module.

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
+use podium_cel::expressions::Stopped;
 use podium_types::kind::resources;
 use podium_types::validation::{Cause, CauseReason};
 use podium_types::{custom, object};
 use serde_json::Value;
 
 use super::{Operation, Review, Validating};
-use crate::expressions::Stopped;
 use crate::status::Status;
 
 /// So many expressions are checked by one question; the largest definitions have hundreds.

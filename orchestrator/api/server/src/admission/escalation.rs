@@ -11,8 +11,8 @@ use podium_types::{GroupResource, kinds, object};
 use serde_json::Value;
 
 use super::{Operation, Review, Validating};
-use crate::auth::rbac::Roles;
-use crate::auth::{Attributes, Decision, Subject, may_everything};
+use crate::authorization::rbac::Roles;
+use crate::authorization::{Attributes, Decision, Subject, may_everything};
 use crate::status::Status;
 
 /// Some 25,000 permissions; the role `admin` has a few hundred.

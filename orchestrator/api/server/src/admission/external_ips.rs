@@ -9,7 +9,7 @@ use podium_types::object;
 use serde_json::Value;
 
 use super::{Operation, Review, Validating};
-use crate::auth::{Attributes, Decision, Subject};
+use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
 /// See the module.

@@ -7,7 +7,6 @@
 //!
 //! Elsewhere: what none of them is asked about (`exempt`).
 
-mod rounds;
 mod rule;
 mod seen;
 
@@ -18,7 +17,7 @@ use serde_json::Value;
 use super::{Operation, Review};
 use rule::Rule;
 
-pub use rounds::Rounds;
+pub use crate::pipeline::admission_chain::Rounds;
 pub(super) use seen::all_met;
 pub use seen::{CONDITION_VARIABLES, Seen, convert};
 

@@ -28,7 +28,7 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{Operation, Review, Validating};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::status::Status;
 
 /// Labels under these names are an administrator's: they decide where pods go.

@@ -20,8 +20,8 @@ use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use super::{Operation, Review, Validating};
-use crate::auth::NODE_PREFIX;
-use crate::auth::certificate_request::CertificateRequest;
+use crate::authentication::NODE_PREFIX;
+use crate::authentication::certificate_request::CertificateRequest;
 use crate::status::Status;
 
 const REQUEST: &str = "spec.stubPKCS10Request";

@@ -15,6 +15,7 @@ mod written;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use podium_cel::expressions::Evaluation;
 use podium_store::{Record, View};
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, Resource, object};
@@ -22,7 +23,6 @@ use serde_json::Value;
 
 use super::matching::{Criteria, Rounds, Seen, all_met, namespace_of};
 use super::{Configured, Operation, Review};
-use crate::expressions::Evaluation;
 use crate::memory::Memory;
 use crate::status::Status;
 

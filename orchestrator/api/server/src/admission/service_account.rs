@@ -13,8 +13,8 @@ use podium_types::{ObjectKey, object};
 use serde_json::{Map, Value, json};
 
 use super::{Mutating, Review};
+use crate::authentication::tokens::{self, POD_SECONDS};
 use crate::status::Status;
-use crate::tokens::{self, POD_SECONDS};
 
 /// Where clients in pods look for their token.
 const PLACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -8,7 +8,6 @@
 //! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::callbacks`]).
 
 mod answer;
-mod calls;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +26,9 @@ use super::{Configured, Operation, Review, Validating};
 use crate::callbacks::{CallError, Callee, Patience, Place};
 use crate::memory::Memory;
 use crate::patch::steps::{self, FailedTest};
+use crate::pipeline::admission_chain::WebhookResult;
 use crate::status::Status;
 use answer::{Question, Verdict};
-
-pub use calls::WebhookCalls;
 
 const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
 const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
@@ -189,7 +187,14 @@ impl Webhook {
         let (name, began) = (&self.name, review.pipeline.now().monotonic);
         let called = self.call(review, seen).await;
         let time = review.pipeline.now().monotonic.saturating_sub(began);
-        review.pipeline.outside().webhook_calls.note(self, review.operation, &called, time);
+        let result = match &called {
+            Ok(verdict) if verdict.outcome.is_ok() => WebhookResult::Allowed,
+            Ok(_) => WebhookResult::Denied,
+            Err(_) if self.fails_open => WebhookResult::FailedOpen,
+            Err(_) => WebhookResult::FailedClosed,
+        };
+        let metrics = &review.pipeline.outside().webhook_calls;
+        metrics.note(name, self.mutates, review.operation, result, time);
         match called {
             Ok(Verdict { warnings, annotations, outcome }) => {
                 for (key, value) in annotations {

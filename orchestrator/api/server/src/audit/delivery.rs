@@ -100,7 +100,7 @@ impl Auditor {
         let lines = batch.to_vec();
         let written = match sink {
             Sink::Webhook(callee) => {
-                let callbacks = &self.pipeline.outside().callbacks;
+                let callbacks = &self.environment.callbacks;
                 return match callbacks.post(callee, list(batch), PATIENCE).await {
                     Ok(_) | Err(CallError::TooLarge(_)) => Ok(()),
                     Err(error @ CallError::Refused(400 | 413 | 422)) => {

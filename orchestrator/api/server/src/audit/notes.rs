@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde_json::Value;
 
 use super::objects::Objects;
-use crate::auth::Decision;
+use crate::authorization::Decision;
 use crate::status::Status;
 
 /// Webhooks say what they like. Policies of Kubernetes cut a value at the same length.

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::policy::Verdict;
-use crate::http::asked::Object;
+use crate::request_info::Object;
 
 /// A larger object is left out: a few of them would fill a queue.
 pub(super) const OBJECT_BYTES: usize = 256 * 1024;

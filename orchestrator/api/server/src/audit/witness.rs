@@ -18,9 +18,8 @@ use super::objects::{OBJECT_BYTES, Objects, is_secret};
 use super::policy::{Level, Stage, Verdict};
 use super::queue::{Sink, line};
 use super::{Auditor, Setup};
-use crate::auth::User;
-use crate::http::asked::Asked;
-use crate::pipeline::review::user_info;
+use crate::authentication::{User, user_info};
+use crate::request_info::Asked;
 use crate::seams::{self, Ids as _, SystemIds};
 
 /// Of what a client says freely. No name is longer.
@@ -108,7 +107,7 @@ impl Witness {
         }
         let id = seams::uid(SystemIds.random());
         let witness = Self {
-            event: line(&origin.event(asked, &id, &auditor.pipeline.now().micro_time())),
+            event: line(&origin.event(asked, &id, &auditor.environment.clock.now().micro_time())),
             id,
             answer: objects.filter(|_| verdict.level == Level::RequestResponse).map(|_| Vec::new()),
             notes: Arc::new(Mutex::new(notes)),
@@ -182,7 +181,7 @@ impl Witness {
                 cut(event["requestURI"].as_str().unwrap_or_default(), SHORT_URI_BYTES).to_owned();
             event["requestURI"] = uri.into();
         }
-        event["stageTimestamp"] = self.auditor.pipeline.now().micro_time().into();
+        event["stageTimestamp"] = self.auditor.environment.clock.now().micro_time().into();
         if stage != Stage::RequestReceived {
             self.add_outcome(&mut event, &notes);
         }

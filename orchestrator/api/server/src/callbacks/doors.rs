@@ -11,8 +11,8 @@ use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 use super::{CallError, Place, unreachable};
-use crate::http::endpoints;
 use crate::memory::Memory;
+use crate::service_endpoints;
 
 /// What a server is called, and what it is asked for.
 pub(super) struct Address {
@@ -93,7 +93,7 @@ impl Doors {
         let key = ObjectKey::new(resources::PODS, namespace, name).storage_key();
         let pod = self.store.local().get(&key).map(|record| parse(record));
         let gone = || unreachable(format!("pod {name} is not at {at}"));
-        pod.filter(|pod| endpoints::has_address(pod, at)).ok_or_else(gone)
+        pod.filter(|pod| service_endpoints::has_address(pod, at)).ok_or_else(gone)
     }
 }
 
@@ -107,14 +107,14 @@ fn ready(records: &[Arc<Record>], port: u16) -> Result<Vec<Door>, String> {
     }
     let is_own = |slice: &Value| object::label(slice, "kubernetes.io/service-name") == Some(name);
     let (slices, port): (Vec<Value>, _) = (objects.filter(is_own).collect(), port.to_string());
-    let port = endpoints::port_name(&service, &port).map_err(|status| status.message)?;
-    let door = |endpoint: endpoints::Endpoint<'_>| Door::Pod {
+    let port = service_endpoints::port_name(&service, &port).map_err(|status| status.message)?;
+    let door = |endpoint: service_endpoints::Endpoint<'_>| Door::Pod {
         namespace: namespace.to_owned(),
         name: endpoint.pod.to_owned(),
         address: endpoint.address.to_owned(),
         port: endpoint.port,
     };
-    Ok(endpoints::ready(&slices, port, namespace).into_iter().map(door).collect())
+    Ok(service_endpoints::ready(&slices, port, namespace).into_iter().map(door).collect())
 }
 
 fn parse(record: &Record) -> Value {

@@ -14,7 +14,7 @@ use podium_types::{ObjectKey, from_value};
 use serde_json::Value;
 
 use super::level::Terms;
-use crate::auth::User;
+use crate::authentication::User;
 
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 

@@ -14,13 +14,13 @@ use hyper::body::{Frame, SizeHint};
 use serde_json::Value;
 
 use crate::audit::{Origin, Witness};
-use crate::auth::User;
+use crate::authentication::User;
 
 use super::Server;
-use super::asked::Asked;
-use super::connection::guest::Guest;
+use super::connection::identity::Guest;
 use super::forms::body;
 use super::reply::{Body, Reply};
+use crate::request_info::Asked;
 
 /// Begins to follow a request, if it is to be written down. There is no user where what it shows proves nothing.
 pub(super) fn begin<Content>(

@@ -20,14 +20,14 @@ use http::uri::Authority;
 use http::{HeaderValue, Request};
 use hyper::body::Incoming;
 
-use crate::auth::{User, pass};
+use crate::authentication::{User, dashboard_session};
 use crate::status::Status;
 
-use super::asked::Asked;
 use super::connection::clients::Memory;
 use super::pages::web;
 use super::reply::{self, Reply};
 use super::{Server, receive};
+use crate::request_info::Asked;
 
 /// Browsers say in it who has made them ask, and no script can (Fetch Metadata).
 const SITE: &str = "sec-fetch-site";
@@ -62,7 +62,7 @@ impl Server {
             headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         }
-        match pass::end(user) {
+        match dashboard_session::end(user) {
             Some(end) => self.while_pass_counts(reply, user, end),
             None => reply,
         }
@@ -77,7 +77,7 @@ impl Server {
             Status::not_allowed("another site has made this browser ask; type the address yourself")
         } else if request.uri().path() == passes::PATH {
             return Some(self.give_pass(request, asker).unwrap_or_else(|it| reply::status(&it)));
-        } else if pass::end(asker.user).is_some() && !self.is_for_a_pass(request) {
+        } else if dashboard_session::end(asker.user).is_some() && !self.is_for_a_pass(request) {
             Status::not_allowed("a pass is only good for reading what the page shows")
         } else {
             return None;

@@ -3,9 +3,7 @@
 mod activity;
 mod aside;
 pub(super) mod clients;
-pub(super) mod dismissal;
-pub(super) mod guest;
+pub(super) mod identity;
 pub(super) mod limits;
 pub(super) mod listen;
 mod socket;
-pub(super) mod warrant;

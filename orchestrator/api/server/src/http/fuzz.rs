@@ -13,9 +13,9 @@ use crate::pipeline::decode::decode;
 use crate::registry::Resources;
 
 use super::forms::body;
-use super::query::Query;
 use super::route::Route;
 use super::streams::{proxy, spdy};
+use crate::query::Query;
 
 const OBJECTS: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];

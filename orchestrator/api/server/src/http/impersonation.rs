@@ -9,12 +9,14 @@ use std::collections::BTreeMap;
 
 use http::HeaderMap;
 
-use super::query;
 use crate::audit::notes::note;
-use crate::auth::rbac::{SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS};
-use crate::auth::{ANONYMOUS, AUTHENTICATED, INTERNAL, Subject, UNAUTHENTICATED, User};
+use crate::authentication::{
+    ANONYMOUS, AUTHENTICATED, INTERNAL, SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, UNAUTHENTICATED,
+    User, user_info,
+};
+use crate::authorization::Subject;
 use crate::pipeline::Pipeline;
-use crate::pipeline::review::user_info;
+use crate::query;
 use crate::status::Status;
 
 const NAME: &str = "impersonate-user";

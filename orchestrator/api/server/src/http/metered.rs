@@ -15,11 +15,11 @@ use podium_telemetry::OTHER;
 use podium_telemetry::spans::{Span, Spans};
 
 use super::Server;
-use super::asked::{Asked, Object, Reader};
 use super::reply::Reply;
 use crate::audit::notes::cut;
-use crate::auth::User;
+use crate::authentication::User;
 use crate::registry::Resources;
+use crate::request_info::{Asked, Object, Reader};
 use crate::seams::{Ids as _, SystemIds};
 
 use counts::{Class, Counts};

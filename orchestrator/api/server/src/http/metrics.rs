@@ -15,7 +15,7 @@ use super::reply::{self, Reply};
 use super::resource::list_options;
 use super::route::ResourcePath;
 use super::{Context, Server};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::pipeline::{ListOptions, Listing, Served};
 use crate::status::Status;
 

@@ -9,7 +9,7 @@ use podium_types::schema::weight;
 use tokio::time::timeout;
 
 use crate::audit::notes::note;
-use crate::auth::User;
+use crate::authentication::User;
 use crate::pipeline::Target;
 use crate::status::Status;
 

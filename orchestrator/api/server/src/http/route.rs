@@ -8,7 +8,7 @@ use podium_types::resource::{Action, Question, Subresource};
 use crate::pipeline::Target;
 use crate::registry::Resources;
 
-use super::query::decode;
+use crate::query::decode;
 
 /// What a path is about.
 #[derive(Debug, PartialEq)]

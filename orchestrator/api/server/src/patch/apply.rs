@@ -125,7 +125,7 @@ fn put(
 
     let changes = Changes::of(kind, live, &applied);
     let mut conflicts = Vec::new();
-    for entry in managers.0.iter().filter(|entry| entry.manager != crate::shipped::MANAGER) {
+    for entry in managers.0.iter().filter(|entry| entry.manager != super::IMAGE_MANAGER) {
         let mut common = entry.fields.common(&changes.written);
         common.subtract(own);
         let manager = entry.shown(kind.api_version());

@@ -5,9 +5,10 @@ use podium_types::Resource;
 use serde_json::Value;
 
 use super::{Pipeline, Target, WriteOptions};
-use crate::admission::matching::Rounds;
-use crate::admission::{Configured, Operation, Options, Review, Warnings, is_exempt};
-use crate::auth::User;
+use crate::authentication::User;
+use crate::pipeline::admission_chain::{
+    Configured, Operation, Options, Review, Rounds, Warnings, is_exempt,
+};
 use crate::seams;
 use crate::status::Status;
 

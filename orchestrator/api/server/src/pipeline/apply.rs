@@ -11,7 +11,7 @@ use super::update::Wanted;
 use super::{
     Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode, managed, scale,
 };
-use crate::auth::User;
+use crate::authentication::User;
 use crate::patch::{self, Author, Saying};
 use crate::status::Status;
 

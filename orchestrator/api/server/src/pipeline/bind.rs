@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::served::parse;
 use super::write::Write;
 use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::bugs::Bug;
 use crate::seams;
 use crate::status::Status;

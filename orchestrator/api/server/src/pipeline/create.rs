@@ -17,9 +17,9 @@ use super::write::Write;
 use super::{
     Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation, decode, managed,
 };
-use crate::admission::{Operation as Doing, Options, Review, Warnings};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::bugs::Bug;
+use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
 use crate::seams;
 use crate::status::Status;
 

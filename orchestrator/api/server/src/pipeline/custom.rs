@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::served::parse;
 use super::write::Write;
 use super::{Pipeline, Target};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::registry::definition_key;
 use crate::status::Status;
 use crate::versions::{self, Converter};

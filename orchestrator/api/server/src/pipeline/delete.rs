@@ -23,9 +23,9 @@ use super::read::check_verb;
 use super::served::parse;
 use super::write::Write;
 use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, Served, Target};
-use crate::admission::{Operation as Doing, Options, Review, Warnings};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::bugs::Bug;
+use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
 use crate::status::{self, Status};
 
 const ORPHAN: &str = "orphan";

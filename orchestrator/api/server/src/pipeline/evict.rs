@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::served::parse;
 use super::write::Write;
 use super::{DeleteOptions, Input, Pipeline, Target, WriteOptions, Written, decode};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::status::Status;
 
 /// Evictions that the controller has not confirmed yet; more than this say that it is not there.

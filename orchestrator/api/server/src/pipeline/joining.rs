@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use super::served::parse;
 use super::write::Write;
 use super::{MOST_ATTEMPTS, Pipeline, WriteOptions};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::status::Status;
 
 /// For so long the config's token admits, from when a voter first knows of tokens. A cluster is built up in less; a stick that is found in

@@ -9,7 +9,7 @@ use podium_types::resource::Definition;
 use serde_json::{Map, Value};
 
 use super::{Pipeline, Target, WriteOptions};
-use crate::auth::{NODE_PREFIX, User};
+use crate::authentication::{NODE_PREFIX, User};
 use crate::patch::{Author, Managers, brief, differ};
 
 const FIELD: &str = "managedFields";

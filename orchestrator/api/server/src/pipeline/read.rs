@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::continuation::Continuation;
 use super::{ListOptions, Match, Pipeline, ReadOptions, Served, Target, scale, served};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::status::Status;
 use crate::versions::is_current;
 

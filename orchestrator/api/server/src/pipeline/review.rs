@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use podium_cel::expressions::Access;
 use podium_types::resource::{Definition, Plain, Question};
 use podium_types::schema::{Decoded, Schema};
 use podium_types::{GroupResource, Kind, Resource, object};
 use serde_json::{Value, json};
 
 use super::{Input, Pipeline, Target, WriteOptions, Written, decode};
-use crate::admission::Review;
-use crate::auth::{Attributes, Decision, Subject, User};
-use crate::expressions::Access;
+use crate::authentication::{User, user_info};
+use crate::authorization::{Attributes, Decision, Subject};
+use crate::pipeline::admission_chain::Review;
 use crate::status::Status;
 
 impl Pipeline {
@@ -149,16 +150,4 @@ fn subject_of(spec: &Value, target: &Target<'_>) -> Result<User, Status> {
 fn invalid(kind: &Kind, field: &str, why: &str) -> Status {
     let subject = format!("{}.{} \"\"", kind.name, kind.group);
     Status::invalid_field(&subject, field, "FieldValueInvalid", &format!("Invalid value: {why}"))
-}
-
-/// A user as reviews and requests for certificates name them.
-pub(crate) fn user_info(user: &User) -> Value {
-    let mut info = json!({"username": user.name, "groups": user.groups});
-    if let Some(uid) = &user.uid {
-        info["uid"] = json!(uid);
-    }
-    if !user.extra.is_empty() {
-        info["extra"] = json!(user.extra);
-    }
-    info
 }

@@ -14,8 +14,8 @@ use podium_store::View;
 use podium_types::GroupResource;
 use podium_types::kind::resources;
 
-use crate::auth::User;
-use crate::status::Status;
+use crate::authentication::User;
+use crate::status::{Status, mebibytes};
 
 /// An object that grows by no more may do so beyond the quota: a change of scale, a finalizer that goes and raises the generation.
 const SMALL_BYTES: usize = 256;
@@ -142,12 +142,6 @@ impl Alarm {
         }
         largest
     }
-}
-
-/// With one digit behind the point.
-pub(crate) fn mebibytes(bytes: u64) -> String {
-    let tenths = bytes.saturating_mul(10) / (1024 * 1024);
-    format!("{}.{}", tenths / 10, tenths % 10)
 }
 
 /// The three resources that take most: `secrets (20.1 MiB), events (9.0 MiB)`.

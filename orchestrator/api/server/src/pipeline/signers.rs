@@ -6,7 +6,8 @@ use podium_types::object;
 use serde_json::Value;
 
 use super::{Pipeline, Target};
-use crate::auth::{Attributes, Decision, Subject, User};
+use crate::authentication::User;
+use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
 impl Pipeline {

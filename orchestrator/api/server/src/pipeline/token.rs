@@ -11,16 +11,15 @@ use podium_types::schema::Decoded;
 use podium_types::{GroupResource, ObjectKey, object, time, validation};
 use serde_json::{Value, json};
 
-use super::review::user_info;
 use super::served::parse;
 use super::{Input, Pipeline, Target, WriteOptions, Written, allocation, decode};
-use crate::admission::{Operation as Doing, Options, Review, Warnings};
-use crate::auth::User;
-use crate::auth::token::{self, TokenError, account_name};
+use crate::authentication::oidc::{Providers, SignInError};
+use crate::authentication::service_account::{self, TokenError, account_name};
+use crate::authentication::tokens::{Bound, Claims, Keys, Named, POD_SECONDS, SECONDS_MAX};
+use crate::authentication::{User, user_info};
+use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
 use crate::seams;
-use crate::sign_in::{Providers, SignInError};
 use crate::status::Status;
-use crate::tokens::{Bound, Claims, Keys, Named, POD_SECONDS, SECONDS_MAX};
 
 /// The life of a token that nobody says, in seconds.
 const DEFAULT_SECONDS: i64 = 3600;
@@ -155,7 +154,7 @@ impl Pipeline {
     /// # Errors
     /// Why it is not.
     pub fn check_token(&self, claims: &Claims) -> Result<(), TokenError> {
-        token::check(claims, &self.store.local(), self.now().wall)
+        service_account::check(claims, &self.store.local(), self.now().wall)
     }
 
     /// The same. Where something is missing the newest state is asked: the token may have been made on another server just now.
@@ -169,7 +168,7 @@ impl Pipeline {
         match self.check_token(claims) {
             Err(TokenError::Absent(..)) => {
                 let view = self.view_or_last().await?;
-                Ok(token::check(claims, &view, self.now().wall))
+                Ok(service_account::check(claims, &view, self.now().wall))
             }
             checked => Ok(checked),
         }
@@ -187,9 +186,10 @@ impl Pipeline {
         let checked = match &opened {
             None => self.review_outsider(token, wanted).await,
             Some(claims) => match audiences(claims, &wanted) {
-                Ok(audiences) => {
-                    self.check_token_anew(claims).await?.map(|()| (token::user(claims), audiences))
-                }
+                Ok(audiences) => self
+                    .check_token_anew(claims)
+                    .await?
+                    .map(|()| (service_account::user(claims), audiences)),
                 Err(error) => Err(error),
             }
             .map_err(|error| error.to_string()),
@@ -215,7 +215,7 @@ impl Pipeline {
         wanted: Vec<String>,
     ) -> Result<(User, Vec<String>), String> {
         let opened = match &self.providers {
-            Some(providers) => providers.open_patiently(self, token).await,
+            Some(providers) => providers.open_patiently(token).await,
             None => Err(SignInError::Unknown),
         };
         let user = opened.map_err(|error| error.to_string())?.user;

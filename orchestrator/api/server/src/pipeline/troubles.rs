@@ -13,7 +13,8 @@ use podium_types::cidr::Cidr;
 use podium_types::selector::{FieldSelector, LabelSelector};
 
 use super::{ListOptions, Listing, Pipeline, Served, Target};
-use crate::auth::{Attributes, Decision, Subject, User};
+use crate::authentication::User;
+use crate::authorization::{Attributes, Decision, Subject};
 use crate::seams::Silence;
 use crate::status::Status;
 

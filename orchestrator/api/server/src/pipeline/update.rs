@@ -19,10 +19,10 @@ use super::{
     FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation,
     charge, custom, decode, delete, managed, scale,
 };
-use crate::admission::{Operation as Doing, Options, Review, Warnings};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::bugs::Bug;
 use crate::patch::{Managers, Patch, PatchError};
+use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
 use crate::status::Status;
 
 /// What an object shall become.

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::read::{Selection, check_verb};
 use super::{Pipeline, Served, Target, WatchOptions};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::status::Status;
 
 use custom::Following;

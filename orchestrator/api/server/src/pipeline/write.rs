@@ -6,7 +6,7 @@ use bytes::Bytes;
 use podium_store::{Guard, Operation, Record, TRANSACTION_LIMIT_BYTES};
 
 use super::charge::Turn;
-use crate::admission::Warnings;
+use crate::pipeline::admission_chain::Warnings;
 
 /// A store takes twice as many operations; but what is written first shall not wait for long.
 const MOST_OPERATIONS: usize = 512;

@@ -7,17 +7,12 @@ use podium_store::View;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::node_scope::claims;
-use serde_json::Value;
 
 use super::Keys;
+use crate::stored_objects::lookup;
 
 static VOLUMES: LazyLock<String> =
     LazyLock::new(|| ObjectKey::prefix(&resources::PERSISTENT_VOLUMES, None));
-
-/// Finds the objects of a view.
-pub(crate) fn lookup(view: &View) -> impl Fn(&ObjectKey) -> Option<Value> {
-    |key| serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()
-}
 
 /// If the key is a volume's, that of the claim which it is for.
 pub(super) fn holder(key: &str, view: &View) -> Option<Arc<str>> {

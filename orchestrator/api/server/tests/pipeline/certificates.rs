@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use podium_api::auth::{Attributes, Authorizer, Decision, Subject};
+use podium_api::authorization::{Attributes, Authorizer, Decision, Subject};
 use podium_api::share::{Detail, Feeds, Piece};
 use podium_store::View;
 use podium_types::kinds::certificates::pem;

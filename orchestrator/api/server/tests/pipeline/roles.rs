@@ -1,6 +1,6 @@
 //! The roles that every cluster has, and what becomes of them with another version.
 
-use podium_api::auth::rbac::defaults;
+use podium_api::authorization::rbac::defaults;
 use podium_api::bootstrap;
 
 use super::*;

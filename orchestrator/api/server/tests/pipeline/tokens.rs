@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use podium_api::tokens::{self, ISSUER};
+use podium_api::authentication::tokens::{self, ISSUER};
 use podium_store::TransactionId;
 use podium_types::GroupResource;
 

@@ -1,7 +1,7 @@
 //! Roles, reviews, impersonation, and people who are let in and out again.
 
-use podium_api::auth::person::PEOPLE;
-use podium_api::certifier::Certifier;
+use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::person::PEOPLE;
 
 use super::*;
 use crate::pki::Identity;

@@ -10,7 +10,7 @@ use hyper::Response;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use podium_api::auth::{Attributes, Authorizer, Decision};
+use podium_api::authorization::{Attributes, Authorizer, Decision};
 use podium_api::http::{Limits, Seating};
 use podium_store::View;
 use tokio::sync::Semaphore;

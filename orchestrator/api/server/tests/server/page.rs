@@ -4,7 +4,7 @@ use std::io::Read as _;
 
 use http_body_util::BodyExt as _;
 use hyper::HeaderMap;
-use podium_api::auth::person::PEOPLE;
+use podium_api::authentication::person::PEOPLE;
 use podium_api::http::Limits;
 
 use super::*;

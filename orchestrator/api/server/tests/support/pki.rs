@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_api::auth::UID_ATTRIBUTE;
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::UID_ATTRIBUTE;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{TlsParts, tls_config};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

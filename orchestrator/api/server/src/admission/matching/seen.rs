@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use podium_cel::expressions::Evaluation;
 use podium_types::resource::Action;
 use podium_types::schema::{self, FieldValidation};
 use podium_types::{Kind, Resource, object};
@@ -9,8 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::Rounds;
 use crate::admission::{Operation, Options, Review};
-use crate::expressions::Evaluation;
-use crate::pipeline::review::user_info;
+use crate::authentication::user_info;
 use crate::pipeline::{Pipeline, Served, decode, scale};
 use crate::status::Status;
 

@@ -8,7 +8,7 @@ use podium_types::object::{self, list_at, str_at};
 use serde_json::Value;
 
 use super::unchanged;
-use crate::share::lookup;
+use crate::stored_objects::lookup;
 
 /// The fields of a claim's status that growing changes on a node.
 const GROWTH: [&str; 4] =
@@ -75,7 +75,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::auth::node::storage::tests::{claiming_pod, state};
+    use crate::authorization::node::storage::tests::{claiming_pod, state};
 
     #[test]
     fn a_node_says_of_a_claim_only_that_it_has_grown() {

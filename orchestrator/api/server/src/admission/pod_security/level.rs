@@ -6,19 +6,9 @@ use std::str::FromStr;
 
 use podium_types::validation::{Cause, CauseReason};
 
-const LABEL: &str = "pod-security.kubernetes.io/";
+pub use crate::pipeline::admission_chain::Level;
 
-/// How little pods may ask of a machine. Each level has the rules of the one before.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    /// They may ask for everything.
-    #[default]
-    Privileged,
-    /// Nothing by which a pod is known to get hold of the machine.
-    Baseline,
-    /// What pods should do with: no root, no rights, few sorts of volumes.
-    Restricted,
-}
+const LABEL: &str = "pod-security.kubernetes.io/";
 
 /// A version of the standard, as Kubernetes counts them: `v1.36`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,28 +33,6 @@ pub(super) struct Policy {
     pub(super) audit: Standard,
     /// For others there is a warning.
     pub(super) warn: Standard,
-}
-
-impl Level {
-    /// As labels and the machine config have it.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Privileged => "privileged",
-            Self::Baseline => "baseline",
-            Self::Restricted => "restricted",
-        }
-    }
-}
-
-impl FromStr for Level {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let all = [Self::Privileged, Self::Baseline, Self::Restricted];
-        let found = all.into_iter().find(|level| level.as_str() == text);
-        found.ok_or("must be one of privileged, baseline, restricted")
-    }
 }
 
 impl FromStr for Version {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::admission::Warnings;
-use crate::auth::User;
+use crate::authentication::User;
 
 /// A pod that keeps to every standard.
 fn modest() -> Value {

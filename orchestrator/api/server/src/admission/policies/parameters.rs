@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Bound, text};
 use crate::admission::Review;
-use crate::auth::{MASTERS, User};
+use crate::authentication::{MASTERS, User};
 use crate::pipeline::{ListOptions, Pipeline, ReadOptions, Served, Target};
 use crate::status::Status;
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{MUTATING, VALIDATING, parameters, text};
 use crate::admission::{Operation, Review, Validating};
-use crate::auth::Subject;
+use crate::authorization::Subject;
 use crate::status::Status;
 
 const SEEN: [&str; 5] = ["object", "oldObject", "request", "namespaceObject", "authorizer"];

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::http::asked::Reader;
+use crate::request_info::Reader;
 
 /// `get /version`, or `get GROUP RESOURCE SUBRESOURCE NAMESPACE NAME` with a dash for what is empty.
 fn asked(text: &str) -> Asked {

@@ -1,9 +1,9 @@
-//! Requests that another server could read differently than this one has ([`crate::http::asked`]) are not passed on.
+//! Requests that another server could read differently than this one has ([`crate::request_info`]) are not passed on.
 
 use http::Method;
 
-use crate::http::asked::Asked;
-use crate::http::query::decode;
+use crate::query::decode;
+use crate::request_info::Asked;
 use crate::status::Status;
 
 pub(super) fn refuse(method: &Method, path: &str, asked: &Asked) -> Result<(), Status> {
@@ -27,7 +27,7 @@ pub(super) fn refuse(method: &Method, path: &str, asked: &Asked) -> Result<(), S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::asked::Reader;
+    use crate::request_info::Reader;
 
     fn code(method: &str, path: &str) -> Option<u16> {
         let (method, path) = (method.parse().expect("a method"), format!("/apis/g/v{path}"));

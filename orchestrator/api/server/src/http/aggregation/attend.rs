@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::availability::{self, PASSED, Verdict};
 use super::{AGAIN, Aggregator, Registration, prefix};
-use crate::auth::User;
+use crate::authentication::User;
 use crate::callbacks::{Callee, Place};
 use crate::calls;
 

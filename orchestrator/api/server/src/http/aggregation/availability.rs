@@ -7,7 +7,7 @@ use podium_types::object::{self, list_at};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::{Value, json};
 
-use crate::http::endpoints;
+use crate::service_endpoints;
 
 /// Reason and message of the condition.
 pub(super) type Verdict = (&'static str, String);
@@ -21,7 +21,7 @@ pub(super) fn behind(view: &View, service: &ObjectKey, port: u16) -> Result<Vec<
     let service = view.get(&service.storage_key()).map(|record| parse(record));
     let service = service.ok_or_else(|| ("ServiceNotFound", format!("{called} is not present")))?;
     let number = port.to_string();
-    let port = endpoints::port_name(&service, &number)
+    let port = service_endpoints::port_name(&service, &number)
         .map_err(|_| ("ServicePortError", format!("{called} is not listening on port {port}")))?;
     let prefix = slices(namespace);
     let is_its =
@@ -30,7 +30,7 @@ pub(super) fn behind(view: &View, service: &ObjectKey, port: u16) -> Result<Vec<
     if slices.is_empty() {
         return Err(("EndpointsNotFound", format!("cannot find endpointslices for {called}")));
     }
-    let ready = endpoints::ready(&slices, port, namespace);
+    let ready = service_endpoints::ready(&slices, port, namespace);
     if ready.is_empty() {
         let why = format!("endpointslices for {called} have no addresses with port name {port:?}");
         return Err(("MissingEndpoints", why));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::pass::PATIENCE;
 use super::{Aggregator, Registration};
-use crate::auth::{MASTERS, User};
+use crate::authentication::{MASTERS, User};
 
 /// See the module.
 #[derive(Debug, Clone, Default)]

@@ -16,8 +16,8 @@ use super::availability::{self, parse};
 use super::discovery::BUILT_IN;
 use super::identity::{EXTRA, GROUP, UID, USER};
 use super::{AGAIN, Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy, prefix};
-use crate::auth::User;
-use crate::auth::certificate::AUTHORITY;
+use crate::authentication::User;
+use crate::authentication::client_certificate::AUTHORITY;
 use crate::calls;
 
 const CONFIG_MAP: &str = "extension-apiserver-authentication";

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::auth::User;
+use crate::authentication::User;
 use crate::status::Status;
 
 pub(super) const USER: &str = "X-Remote-User";

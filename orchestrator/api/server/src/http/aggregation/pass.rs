@@ -15,11 +15,12 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::timeout;
 
-use crate::auth::{MASTERS, Subject, User};
+use crate::authentication::{MASTERS, User};
+use crate::authorization::Subject;
 use crate::callbacks::{Call, CallError, Manners, Patience, Place};
-use crate::http::asked::{Asked, Object};
 use crate::http::streams::proxy::exchange::{self, Way};
 use crate::http::{Context, Reply, Server, receive};
+use crate::request_info::{Asked, Object};
 use crate::status::Status;
 use crate::streams::{Connection, Reader};
 

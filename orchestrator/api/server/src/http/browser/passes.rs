@@ -1,4 +1,4 @@
-//! Who gets a pass ([`crate::auth::pass`]), which requests it is good for, and how their answers end with it.
+//! Who gets a pass ([`crate::authentication::dashboard_session`]), which requests it is good for, and how their answers end with it.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use podium_types::kind::resources;
 use podium_types::time::print_time;
 use serde_json::json;
 
-use crate::auth::{User, pass, person};
+use crate::authentication::revocation::deleted_user;
+use crate::authentication::{User, dashboard_session, person};
 use crate::http::Server;
-use crate::http::connection::dismissal;
-use crate::http::query::Query;
 use crate::http::reply::{self, Reply};
 use crate::http::route::Route;
+use crate::query::Query;
 use crate::status::Status;
 
 use super::Asker;
@@ -46,9 +46,9 @@ impl Server {
             ));
         }
         let query = Query::parse(request.uri().query().unwrap_or_default());
-        let seconds = query.number("seconds")?.unwrap_or(pass::DEFAULT_SECONDS);
-        if !(1..=pass::SECONDS_MAX).contains(&seconds) {
-            let most = pass::SECONDS_MAX;
+        let seconds = query.number("seconds")?.unwrap_or(dashboard_session::DEFAULT_SECONDS);
+        if !(1..=dashboard_session::SECONDS_MAX).contains(&seconds) {
+            let most = dashboard_session::SECONDS_MAX;
             return Err(Status::bad_request(format!("seconds: a pass lasts from 1 to {most}")));
         }
         let keys = self.pipeline.token_keys().ok_or_else(|| {
@@ -59,7 +59,8 @@ impl Server {
         let end = self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
         let end = end.map_err(Status::internal)?;
         let named = person::for_pass(user, &self.pipeline.store().local());
-        let text = pass::give(&keys, &named, end.as_second()).map_err(Status::internal)?;
+        let text =
+            dashboard_session::give(&keys, &named, end.as_second()).map_err(Status::internal)?;
         let mut given =
             reply::json(&json!({"pass": text, "user": user.name, "ends": print_time(end)}));
         given.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -78,7 +79,7 @@ impl Server {
             }
             Route::Resource(path) => {
                 let part = path.subresource.as_ref().map_or("", |part| part.name);
-                method == Method::GET && pass::reads(&path.resource.names, part)
+                method == Method::GET && dashboard_session::reads(&path.resource.names, part)
             }
             // Which kinds there are.
             Route::GroupVersion(..) => method == Method::GET,
@@ -93,7 +94,7 @@ impl Server {
         }
         let left = end.saturating_sub(self.pipeline.now().wall.as_second());
         let left = Duration::from_secs(left.try_into().unwrap_or_default());
-        let removed = dismissal::of(user, self.pipeline.store());
+        let removed = deleted_user::of(user, self.pipeline.store());
         let over = select(Box::pin(tokio::time::sleep(left)), removed);
         reply.map(|body| StreamBody::new(BodyStream::new(body).take_until(over)).boxed_unsync())
     }

@@ -13,8 +13,8 @@ use std::net::IpAddr;
 use podium_limits::{Place, Share, Shares, Strangers, source};
 use tokio::sync::oneshot;
 
-use crate::auth::person::PEOPLE;
-use crate::auth::{MASTERS, User, pass};
+use crate::authentication::person::PEOPLE;
+use crate::authentication::{MASTERS, User, dashboard_session};
 
 use super::limits::{Allowance, Limits, REQUEST_BYTES};
 
@@ -141,7 +141,7 @@ impl Clients {
     fn class(&self, user: &User) -> Option<&Class> {
         if user.is_anonymous() {
             None
-        } else if pass::end(user).is_some() {
+        } else if dashboard_session::end(user).is_some() {
             // A link may get into other hands, and shall not take the places of administrators.
             Some(&self.people)
         } else if user.is_in(MASTERS) {

@@ -28,8 +28,8 @@ use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::server::ResolvesServerCert;
 
-use crate::auth::User;
-use crate::auth::certificate::{AdminKey, CertificateError, ClientVerifier};
+use crate::authentication::User;
+use crate::authentication::client_certificate::{AdminKey, CertificateError, ClientVerifier};
 use crate::http::browser::Asker;
 use crate::http::watching::closed;
 use crate::http::{Reply, Server, audited, metered, receive, reply};
@@ -39,13 +39,13 @@ use crate::status::Status;
 use super::activity::{Activity, Answer, Over};
 use super::aside::{self, Aside, Beginner};
 use super::clients::{Arrival, Clients, Displaced, Memory};
-use super::dismissal::{self, Dismissal};
-use super::guest::{Guest, Kept, Sender};
+use super::identity::{Guest, Kept, Sender};
 use super::limits::{
     ALIVE_INTERVAL, Allowance, CLOSING_TIME, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
 };
 use super::socket::Socket;
-use super::warrant::{Warrant, Warrants};
+use crate::authentication::revocation::deleted_user::{self, Dismissal};
+use crate::authentication::revocation::{Warrant, Warrants};
 
 /// After an error of accept: for a connection that was closed to be gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -131,7 +131,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let aside = Aside::start();
-    let warrants = Warrants::new(server.pipeline.clone(), admin);
+    let warrants = Warrants::new(Arc::clone(server.pipeline.store()), admin);
     // It ends with this function.
     let mut beside = JoinSet::new();
     beside.spawn(Arc::clone(&warrants).follow());
@@ -185,7 +185,7 @@ async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
     let Some((stream, (user, warrant), arrival)) = shaken else { return };
     let warrant = Arc::new(warrant);
     let ended = Arc::clone(&door.warrants).ended(Arc::clone(&warrant), changes);
-    let dismissal = dismissal::or(dismissal::of(&user, door.server.pipeline.store()), ended);
+    let dismissal = deleted_user::or(deleted_user::of(&user, door.server.pipeline.store()), ended);
     let (server, is_stranger) = (Arc::clone(&door.server), user.is_anonymous());
     let (proven, begins_known) = watch::channel(false);
     let beginner = Beginner { home: Handle::current(), proven: begins_known.clone() };

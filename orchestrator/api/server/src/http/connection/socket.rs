@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::dismissal::Dismissal;
-use super::guest::Kept;
+use super::identity::Kept;
+use crate::authentication::revocation::deleted_user::Dismissal;
 
 pub(super) struct Socket<Stream> {
     stream: Stream,

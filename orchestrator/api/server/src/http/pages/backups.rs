@@ -7,10 +7,11 @@ use http::Method;
 use hyper::body::Incoming;
 use serde_json::Value;
 
-use crate::auth::MASTERS;
+use crate::authentication::MASTERS;
 use crate::http::reply::{self, Reply};
-use crate::http::{Context, Server, asked};
+use crate::http::{Context, Server};
 use crate::machines::ImageBody;
+use crate::request_info;
 use crate::status::Status;
 
 /// See the module.
@@ -63,7 +64,11 @@ impl Server {
     ) -> Result<Reply, Status> {
         let (user, method): (_, &Method) = (context.user, context.method);
         if !user.is_in(MASTERS) {
-            return Err(Status::forbidden_path(&user.name, &asked::on_path(method), context.path));
+            return Err(Status::forbidden_path(
+                &user.name,
+                &request_info::on_path(method),
+                context.path,
+            ));
         }
         let about = context.query.get(backups.place().1).unwrap_or_default();
         let ask =

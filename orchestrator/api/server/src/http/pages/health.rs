@@ -4,8 +4,8 @@ use podium_store::Role;
 use serde_json::{Value, json};
 
 use crate::http::Server;
-use crate::http::query::Query;
 use crate::http::reply::{self, Reply};
+use crate::query::Query;
 
 /// What clients take this server for, and what it is.
 pub const GIT_VERSION: &str = "v1.37.0+podium";

@@ -19,12 +19,13 @@ use futures::future::BoxFuture;
 use http::request::Parts;
 use serde_json::{Value, json};
 
-use crate::auth::Subject;
-use crate::auth::certificate::{AdminKey, is_vouched_for, user_of};
-use crate::auth::person::PEOPLE;
-use crate::http::connection::warrant::Warrant;
+use crate::authentication::client_certificate::{AdminKey, is_vouched_for, user_of};
+use crate::authentication::person::PEOPLE;
+use crate::authentication::revocation::Warrant;
+use crate::authorization::Subject;
 use crate::http::reply::{self, Reply};
-use crate::http::{Context, Server, asked};
+use crate::http::{Context, Server};
+use crate::request_info;
 use crate::status::Status;
 
 /// What the paths begin with.
@@ -74,7 +75,7 @@ impl Server {
         parts: &Parts,
     ) -> Result<Reply, Status> {
         let warrant = parts.extensions.get::<Arc<Warrant>>().map(Arc::as_ref);
-        let verb = asked::on_path(context.method);
+        let verb = request_info::on_path(context.method);
         let what = (&*verb, context.path.strip_prefix(PATH).unwrap_or_default());
         let renews = what == ("post", "/renewal") && !context.user.is_anonymous();
         if !renews {

@@ -2,14 +2,13 @@
 //!
 //! ```text
 //!  may they? ── Called ──┬─► a pod ─────────────────────────┐
-//!                        ├─► a Service ── [`endpoints`] ────┴─► [`exchange`] ── PodStreams::reach ──► the pod
+//!                        ├─► a Service ── its endpoints ────┴─► [`exchange`] ── PodStreams::reach ──► the pod
 //!                        └─► a node ── [`node`]
 //! ```
 //!
 //! A request gets nowhere but to the pod that it names, or to one of the Service's namespace: where that is, its node knows and not
 //! its object, which others may write. Of a pod in its node's network that is the node's address, never its loopback.
 
-pub(crate) mod endpoints;
 pub(in crate::http) mod exchange;
 mod links;
 mod node;
@@ -24,12 +23,14 @@ use podium_types::resource::Action;
 use podium_types::{kind::resources, object};
 use serde_json::Value;
 
-use crate::auth::{Subject, User};
+use crate::authentication::User;
+use crate::authorization::Subject;
 use crate::http::reply::{self, Reply};
 use crate::http::route::ResourcePath;
 use crate::http::{Context, Server, receive};
 use crate::pipeline::{ListOptions, Served, Target};
 use crate::seams::{Ids as _, SystemIds};
+use crate::service_endpoints;
 use crate::status::Status;
 
 use exchange::Way;
@@ -143,7 +144,7 @@ impl Server {
     /// A ready pod of a Service. Slices may say anything: only pods of the Service's namespace count, at the addresses that they have.
     async fn door_of_service(&self, service: &Value, called: &Called<'_>) -> Result<Door, Status> {
         let (namespace, name) = (object::namespace(service), object::name(service));
-        let port = endpoints::port_name(service, called.port)?;
+        let port = service_endpoints::port_name(service, called.port)?;
         let options = ListOptions {
             label_selector: format!("kubernetes.io/service-name={name}"),
             resource_version: Some(0),
@@ -153,7 +154,7 @@ impl Server {
         let proxy = User::system("service-proxy");
         let slices = self.pipeline.list(&proxy, &slices, &options).await?;
         let slices: Vec<Value> = slices.items.iter().map(Served::value).collect();
-        let mut ready = endpoints::ready(&slices, port, namespace);
+        let mut ready = service_endpoints::ready(&slices, port, namespace);
         if let Some(first) = SystemIds.random().checked_rem(ready.len() as u128) {
             ready.rotate_left(first as usize);
         }
@@ -161,7 +162,7 @@ impl Server {
         for endpoint in ready {
             let pod = self.pipeline.object(&Target { name: endpoint.pod, ..pods.clone() }).await;
             if let Ok(pod) = pod
-                && endpoints::has_address(&pod, endpoint.address)
+                && service_endpoints::has_address(&pod, endpoint.address)
             {
                 return Ok(Door { pod, port: endpoint.port, tls: called.tls });
             }

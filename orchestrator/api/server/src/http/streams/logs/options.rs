@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use podium_types::time::parse_time;
 
-use crate::http::query::Query;
+use crate::query::Query;
 use crate::status::Status;
 use crate::streams::{LogOptions, LogOutput};
 

@@ -20,8 +20,8 @@ use podium_types::object::str_at;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::time::timeout;
 
+use crate::authentication::bearer_token::TOKEN_PROTOCOL;
 use crate::http::connection::clients::Memory;
-use crate::http::connection::guest::TOKEN_PROTOCOL;
 use crate::http::forms::compress::COMPRESSOR_BYTES;
 use crate::http::reply::Reply;
 use crate::http::streams::websocket::has_word;

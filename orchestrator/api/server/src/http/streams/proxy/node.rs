@@ -9,17 +9,17 @@ use podium_types::kinds::metrics::summary::Depth;
 use podium_types::object::str_at;
 use serde_json::json;
 
-use crate::auth::User;
+use crate::authentication::User;
 use crate::http::forms::compress;
 use crate::http::forms::negotiate::{Encoding, Form, Shape};
 use crate::http::forms::shape::{Include, View};
 use crate::http::pages::prometheus;
-use crate::http::query::decode;
 use crate::http::reply::{self, Reply};
 use crate::http::streams::pod::container;
 use crate::http::{Context, Server, metrics};
 use crate::machines::MetricsPage;
 use crate::pipeline::{ListOptions, Target};
+use crate::query::decode;
 use crate::status::Status;
 
 use super::Called;

@@ -1,0 +1,53 @@
+//! Extraction of the bearer token from request headers (RFC 6750).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::HeaderMap;
+use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
+
+/// Browsers cannot set headers of a WebSocket, so the token comes as one of its protocols.
+pub(crate) const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+
+/// The token of a request.
+pub(crate) fn bearer(headers: &HeaderMap) -> Option<String> {
+    let text = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let token = text.and_then(|text| text.trim().split_once(' ')).and_then(|(scheme, token)| {
+        scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().to_owned())
+    });
+    let protocols = || {
+        let texts =
+            headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|it| it.to_str().ok());
+        let mut all = texts.flat_map(|text| text.split(',')).map(str::trim);
+        let token =
+            URL_SAFE_NO_PAD.decode(all.find_map(|it| it.strip_prefix(TOKEN_PROTOCOL))?).ok()?;
+        String::from_utf8(token).ok()
+    };
+    token.or_else(protocols).filter(|token| !token.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_stands_in_its_header_or_among_the_protocols_of_a_browser() {
+        let found = |name: &'static str, value: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, value.parse().expect("a header"));
+            bearer(&headers)
+        };
+        let token = Some("a.b.c".to_owned());
+        assert_eq!(found("authorization", "Bearer a.b.c"), token);
+        assert_eq!(found("authorization", "bearer  a.b.c"), token);
+        let protocols =
+            format!("v4.channel.k8s.io, {TOKEN_PROTOCOL}{}", URL_SAFE_NO_PAD.encode("a.b.c"));
+        assert_eq!(found("sec-websocket-protocol", &protocols), token);
+        for (name, value) in [
+            ("authorization", "Basic a.b.c"),
+            ("authorization", "Bearer "),
+            ("sec-websocket-protocol", "v4.channel.k8s.io"),
+        ] {
+            assert_eq!(found(name, value), None, "{value}");
+        }
+    }
+}

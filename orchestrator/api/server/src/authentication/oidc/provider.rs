@@ -1,0 +1,161 @@
+//! What an IdentityProvider makes of the claims of a token. Pure.
+
+use std::collections::BTreeMap;
+
+use podium_types::kinds::podium::identity_provider::is_reserved;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::SignInError;
+use super::key_cache::Source;
+use crate::authentication::User;
+
+/// A token that has just been made is not refused because the provider's clock is ahead. Kubernetes' figure.
+const EARLY_SECONDS: i64 = 300;
+
+/// The spec of an IdentityProvider.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Provider {
+    issuer: Issuer,
+    claim_validation_rules: Vec<Required>,
+    claim_mappings: Mappings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Issuer {
+    url: String,
+    #[serde(rename = "discoveryURL")]
+    discovery_url: String,
+    certificate_authority: String,
+    audiences: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Required {
+    claim: String,
+    required_value: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Mappings {
+    username: Mapping,
+    groups: Mapping,
+    uid: Mapping,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Mapping {
+    /// Empty if there is none.
+    claim: String,
+    prefix: String,
+}
+
+impl Provider {
+    /// Of a stored object.
+    pub(super) fn read(record: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Stored {
+            spec: Provider,
+        }
+        serde_json::from_slice::<Stored>(record).ok().map(|stored| stored.spec)
+    }
+
+    /// Where its keys come from.
+    pub(super) fn source(&self) -> Source {
+        let Issuer { url, discovery_url, certificate_authority, .. } = &self.issuer;
+        let discovery = match discovery_url.as_str() {
+            "" => format!("{}/.well-known/openid-configuration", url.trim_end_matches('/')),
+            other => other.to_owned(),
+        };
+        Source { issuer: url.clone(), discovery, authorities: certificate_authority.clone() }
+    }
+
+    /// Whether the token says that it is of this provider.
+    pub(super) fn has_issued(&self, claims: &Value) -> bool {
+        claims["iss"] == self.issuer.url
+    }
+
+    /// Whether the token says that it is for this cluster.
+    pub(super) fn is_audience(&self, claims: &Value) -> bool {
+        one_or_more(&claims["aud"])
+            .iter()
+            .any(|it| self.issuer.audiences.iter().any(|own| it == own))
+    }
+
+    /// The user of a token that the provider has signed.
+    pub(super) fn user(&self, claims: &Value) -> Result<User, SignInError> {
+        let wrong = |claim: &str| SignInError::Claim(claim.to_owned());
+        for Required { claim, required_value } in &self.claim_validation_rules {
+            if claims[claim] != *required_value {
+                return Err(wrong(claim));
+            }
+        }
+        let Mappings { username, groups, uid } = &self.claim_mappings;
+        // Anybody can say that an address is theirs.
+        if username.claim == "email" && claims.get("email_verified").is_some_and(|it| *it != true) {
+            return Err(wrong("email_verified"));
+        }
+        let name = username.name(&claims[&username.claim])?;
+        if is_reserved(&name) || name == User::admin().name {
+            return Err(SignInError::Reserved(name));
+        }
+        let listed =
+            if groups.claim.is_empty() { &[][..] } else { one_or_more(&claims[&groups.claim]) };
+        let listed = listed.iter().filter(|group| *group != "").map(|group| groups.name(group));
+        let mut groups = listed.collect::<Result<Vec<_>, _>>()?;
+        groups.retain(|group| !is_reserved(group));
+        let uid = (!uid.claim.is_empty()).then(|| uid.name(&claims[&uid.claim])).transpose()?;
+        let credential = claims["jti"].as_str().map(|id| {
+            ("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={id}")])
+        });
+        Ok(User {
+            uid,
+            extra: BTreeMap::from_iter(credential),
+            ..User::authenticated(name, groups)
+        })
+    }
+}
+
+impl Mapping {
+    /// Names go into headers and logs.
+    fn name(&self, value: &Value) -> Result<String, SignInError> {
+        let is_name = |text: &&str| {
+            !text.is_empty() && text.trim() == *text && !text.contains(char::is_control)
+        };
+        let text =
+            value.as_str().filter(is_name).ok_or_else(|| SignInError::Claim(self.claim.clone()))?;
+        Ok(format!("{}{text}", self.prefix))
+    }
+}
+
+/// When a token ends that counts now. Times are in seconds since 1970.
+pub(super) fn lifetime(claims: &Value, now: i64) -> Result<i64, SignInError> {
+    let time = |claim: &str| {
+        let seconds = claims[claim].as_f64().ok_or_else(|| SignInError::Claim(claim.to_owned()));
+        seconds.map(|seconds| seconds as i64)
+    };
+    let expires = time("exp")?;
+    if now >= expires {
+        return Err(SignInError::Expired);
+    }
+    if !claims["nbf"].is_null() && time("nbf")? > now.saturating_add(EARLY_SECONDS) {
+        return Err(SignInError::Early);
+    }
+    Ok(expires)
+}
+
+fn one_or_more(claim: &Value) -> &[Value] {
+    match claim {
+        Value::Null => &[],
+        Value::Array(several) => several,
+        one => std::slice::from_ref(one),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,439 @@
+//! What a node may ask for: Kubernetes' Node authorizer.
+//!
+//! A node reads Services and their ranges, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, NetworkPolicies, PodRosters, Announcements, BGPPeers, the TelemetryExport,
+//! Nodes and Machines; the pods that are bound to it, and the ConfigMaps and Secrets that those refer to, each by its name. It changes its own Node, Machine and Lease
+//! and the status of its pods, removes its pods, asks for their tokens and certificates, and makes Events and counts them up.
+//!
+//! What it may for the claims of its pods is in [`storage`].
+//!
+//! A certificate outlives the machine that has it, and names are given again: who has proven which machine it is must still be
+//! the one of that name.
+//!
+//! Here it is decided by who asks for what. Whether the pod is the node's, and which fields of its own objects it may change, is
+//! [`crate::admission::NodeRestriction`]'s to say, which sees the object that the write will meet.
+
+pub(crate) mod storage;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_store::View;
+use podium_types::canonical::pick;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::replicated_volume::has_copy_on;
+use podium_types::node_scope::CLUSTER_WIDE;
+use podium_types::selector::FieldSelector;
+use podium_types::{ObjectKey, References, Resource, Voting, namespace, object};
+use serde_json::{Value, json};
+
+use crate::authentication::identity;
+
+/// What a node asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Asked<'a> {
+    pub(super) resource: &'a Resource,
+    pub(super) subresource: &'a str,
+    pub(super) namespace: &'a str,
+    /// Empty for collections.
+    pub(super) name: &'a str,
+    /// Of a collection: the field selector.
+    pub(super) fields: &'a str,
+}
+
+/// Whether the machine with this uid is the one that has the name, if a uid was proven.
+pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<(), String> {
+    let Some(uid) = uid else { return Ok(()) };
+    let key = ObjectKey::new(resources::MACHINES, "", node);
+    let Some(record) = state.get(&key.storage_key()) else {
+        return Err(format!("there is no machine '{node}' any more"));
+    };
+    let machine: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    if object::at(&machine, &["spec", "voting"]) == &json!(Voting::Expelled) {
+        return Err(format!("the machine '{node}' was expelled"));
+    }
+    let key = object::str_at(&machine, &["spec", "identityKey"]).unwrap_or_default();
+    let known = STANDARD.decode(key).ok().filter(|key| !key.is_empty());
+    if known.is_some_and(|key| identity(&key) == uid) {
+        return Ok(());
+    }
+    Err(format!("another machine has the name '{node}' now"))
+}
+
+/// Whether the node may; the error is a reason for people, or empty.
+pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    let reads = matches!(verb, "get" | "list" | "watch");
+    let changes = matches!(verb, "update" | "patch");
+    let only = |allowed: bool| if allowed { Ok(()) } else { Err(String::new()) };
+    // What a machine says on its console, and programs behind a proxy, are for people.
+    let is_object = matches!(asked.subresource, "" | "status");
+    let resource = asked.resource.stored_as();
+    if [resources::NODES, resources::MACHINES].contains(resource) {
+        return match changes && asked.name != node {
+            true => Err(format!("node '{node}' may only change its own")),
+            false => only(is_object && (reads || changes)),
+        };
+    }
+    if *resource == resources::SERVICE_ACCOUNTS {
+        // Whether the token is for a pod of the node is in the request.
+        let token = (asked.subresource, verb) == ("token", "create");
+        return only(token || (asked.subresource.is_empty() && reads));
+    }
+    if CLUSTER_WIDE.contains(resource) {
+        return only(is_object && reads);
+    }
+    if *resource == resources::LEASES && asked.namespace == namespace::NODE_LEASES {
+        return match verb {
+            // Its name is in the object.
+            "create" => Ok(()),
+            _ if asked.name == node => only(reads || changes || verb == "delete"),
+            _ => Err("can only access node lease with the same name as the requesting node".into()),
+        };
+    }
+    if *resource == resources::EVENTS {
+        return match verb {
+            // Before it counts one up.
+            "get" => read_event(node, asked, state),
+            _ => only(verb == "create" || changes),
+        };
+    }
+    if *resource == resources::PODS {
+        return match (asked.subresource, verb) {
+            ("" | "status", "get") => read_bound(node, asked, state),
+            ("", "list" | "watch") => select_bound(node, asked),
+            ("", "delete") | ("status", "update" | "patch") => Ok(()),
+            _ => Err(String::new()),
+        };
+    }
+    if *resource == resources::ALLOTMENTS {
+        return match (asked.subresource, verb) {
+            ("", "get") | ("status", "update" | "patch") => read_bound(node, asked, state),
+            _ => Err(String::new()),
+        };
+    }
+    if *resource == resources::REPLICATED_VOLUMES {
+        return match (asked.subresource, verb) {
+            ("", "get") | ("status", "update" | "patch") => read_copied(node, asked, state),
+            _ => Err(String::new()),
+        };
+    }
+    if *resource == resources::POD_CERTIFICATE_REQUESTS {
+        return match (asked.subresource, verb) {
+            // Whether it is for a pod of the node is in the request.
+            ("", "create") => Ok(()),
+            ("", "get") => read_bound(node, asked, state),
+            ("", "list" | "watch") => select_bound(node, asked),
+            _ => Err(String::new()),
+        };
+    }
+    let referred = match References::may_include(resource) {
+        true => read_reference(node, reads, asked, state),
+        false => Err(String::new()),
+    };
+    referred.or_else(|why| storage::allows(node, verb, asked, state).then_some(()).ok_or(why))
+}
+
+/// What pods refer to is read one by one, by name, as long as a pod of the node does.
+fn read_reference(node: &str, reads: bool, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    if !reads {
+        return Err("can only read resources of this type".into());
+    }
+    match single(asked).as_deref() {
+        None => Err("can only read single resources of this type, by their names".into()),
+        Some(name) if refers(node, Asked { name, ..asked }, state) => Ok(()),
+        Some(_) => Err(unrelated(node)),
+    }
+}
+
+fn unrelated(node: &str) -> String {
+    format!("no relationship found between node '{node}' and this object")
+}
+
+/// The one object that is meant, by its path or by a selector, as those who watch one do.
+fn single(asked: Asked<'_>) -> Option<String> {
+    if !asked.name.is_empty() {
+        return Some(asked.name.to_owned());
+    }
+    let selector = FieldSelector::parse(asked.resource, asked.fields).ok()?;
+    let name = selector.exact("metadata.name").filter(|name| !name.is_empty())?;
+    (!asked.namespace.is_empty()).then(|| name.to_owned())
+}
+
+/// A pod that is bound to the node, a request for its certificate, or an Allotment of the node.
+fn read_bound(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(asked.resource.stored_as().clone(), asked.namespace, asked.name);
+    is_own(node, &key, state)
+}
+
+/// A ReplicatedVolume of which the node has a copy; that there is none of the name, the node may know.
+fn read_copied(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", asked.name);
+    let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
+    let volume: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    if has_copy_on(&volume, node) { Ok(()) } else { Err(unrelated(node)) }
+}
+
+/// An object whose `spec.nodeName` is the node; that there is none of the name, the node may know.
+fn is_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), String> {
+    let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
+    if is_on(node, &record.value) { Ok(()) } else { Err(unrelated(node)) }
+}
+
+/// Whether a stored object's `spec.nodeName` is the node. Nothing else of it is parsed: this is asked at each status of each pod.
+fn is_on(node: &str, stored: &[u8]) -> bool {
+    let [spec] = pick(str::from_utf8(stored).unwrap_or_default(), ["spec"]);
+    let [name] = pick(spec.unwrap_or_default(), ["nodeName"]);
+    name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|it| it == node)
+}
+
+/// One about the node or a pod of it. That a pod is gone hides nothing: what it did on the node was the node's to tell.
+fn read_event(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(resources::EVENTS, asked.namespace, asked.name);
+    let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
+    let event: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    let about = |field| object::str_at(&event, &["involvedObject", field]).unwrap_or_default();
+    match about("kind") {
+        "Node" if about("name") == node => Ok(()),
+        "Pod" => {
+            is_own(node, &ObjectKey::new(resources::PODS, about("namespace"), about("name")), state)
+        }
+        _ => Err(unrelated(node)),
+    }
+}
+
+fn select_bound(node: &str, asked: Asked<'_>) -> Result<(), String> {
+    let selector = FieldSelector::parse(asked.resource, asked.fields);
+    if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
+        return Ok(());
+    }
+    let what = &asked.resource.names.resource;
+    Err(format!("can only list/watch {what} with the field selector spec.nodeName={node}"))
+}
+
+/// Whether a pod on the node names the ConfigMap or Secret.
+fn refers(node: &str, asked: Asked<'_>, state: &View) -> bool {
+    let prefix = ObjectKey::prefix(&resources::PODS, Some(asked.namespace));
+    state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
+        let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { return false };
+        References::of(&pod["spec"]).include(asked.resource.stored_as(), asked.name)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{EphemeralStore, Operation, StoreHandle, Transaction, TransactionId};
+    use podium_types::{GroupResource, kinds};
+
+    use super::*;
+
+    /// With the pods `p` on n1, which refers to the ConfigMap `seen` and the Secret `key`, and `q` on n2; and events about both, about a
+    /// pod that is gone, and about the Nodes n1 and n2.
+    fn state() -> View {
+        let store = EphemeralStore::default();
+        let pod = json!({"spec": {"nodeName": "n1", "volumes": [{"name": "v", "configMap": {"name": "seen"}}],
+            "containers": [{"env": [{"valueFrom": {"secretKeyRef": {"name": "key", "key": "k"}}}]}]}});
+        let other = json!({"spec": {"nodeName": "n2", "containers": []}});
+        let put = |resource: &GroupResource, name: &str, object: &Value| Operation::Put {
+            key: ObjectKey::new(resource.clone(), "default", name).storage_key().into(),
+            value: object.to_string().into_bytes().into(),
+        };
+        let mut operations =
+            vec![put(&resources::PODS, "p", &pod), put(&resources::PODS, "q", &other)];
+        for (name, nodes) in [("own", ["n2", "n1"]), ("other", ["n2", "n3"])] {
+            let volume = json!({"spec": {"copies": nodes.map(|it| json!({"nodeName": it}))}});
+            let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", name).storage_key().into();
+            operations.push(Operation::Put { key, value: volume.to_string().into_bytes().into() });
+        }
+        operations.push(put(&resources::ALLOTMENTS, "own", &pod));
+        operations.push(put(&resources::ALLOTMENTS, "other", &other));
+        for (kind, name) in [
+            ("Pod", "p"),
+            ("Pod", "q"),
+            ("Pod", "gone"),
+            ("Node", "n1"),
+            ("Node", "n2"),
+            ("Lease", "n1"),
+        ] {
+            let about = json!({"kind": kind, "namespace": "default", "name": name});
+            let event = json!({"involvedObject": about});
+            operations.push(put(&resources::EVENTS, &format!("{kind}-{name}"), &event));
+        }
+        let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+        futures::executor::block_on(store.transact(transaction)).expect("committed");
+        store.local()
+    }
+
+    /// The resource of a kind: `Pod`, `events.k8s.io/Event`.
+    fn of(kind: &str) -> &'static Resource {
+        let (group, kind) = kind.split_once('/').unwrap_or(("", kind));
+        let is = |it: &&std::sync::Arc<Resource>| {
+            it.kind.name == kind && (group.is_empty() || it.kind.group == group)
+        };
+        kinds::served().iter().find(is).expect("served")
+    }
+
+    /// `secrets/key`, `pods/p/status`, `pods?spec.nodeName=n1`
+    fn asks(node: &str, verb: &str, kind: &str, path: &str) -> Result<(), String> {
+        let (path, fields) = path.split_once('?').unwrap_or((path, ""));
+        let (name, subresource) = path.split_once('/').unwrap_or((path, ""));
+        let namespace = match kind {
+            "Node" | "Machine" => "",
+            "Lease" => namespace::NODE_LEASES,
+            _ => "default",
+        };
+        let asked = Asked { resource: of(kind), subresource, namespace, name, fields };
+        may(node, verb, asked, &state())
+    }
+
+    fn ask(verb: &str, kind: &str, path: &str) -> bool {
+        asks("n1", verb, kind, path).is_ok()
+    }
+
+    #[test]
+    fn a_node_reads_what_its_pods_refer_to_and_by_name_alone() {
+        assert!(ask("get", "ConfigMap", "seen"));
+        assert!(!ask("get", "ConfigMap", "other"));
+        assert!(ask("get", "Secret", "key"));
+        assert!(!ask("get", "Secret", "seen"), "that is a ConfigMap");
+        for verb in ["list", "watch"] {
+            assert!(!ask(verb, "Secret", ""));
+            assert!(!ask(verb, "ConfigMap", ""));
+            assert!(ask(verb, "Secret", "?metadata.name=key"));
+            for others in
+                ["?metadata.name=other", "?metadata.name!=key", "?type=Opaque", "?metadata.name="]
+            {
+                assert!(!ask(verb, "Secret", others), "{verb} {others}");
+            }
+            let (resource, subresource, name) = (of("Secret"), "", "");
+            let (namespace, fields) = ("", "metadata.name=key,metadata.namespace=default");
+            let asked = Asked { resource, subresource, namespace, name, fields };
+            assert!(may("n1", verb, asked, &state()).is_err(), "in all namespaces");
+        }
+        for verb in ["create", "update", "patch", "delete"] {
+            assert!(!ask(verb, "Secret", "key"));
+        }
+        let refused = asks("n2", "get", "Secret", "key").expect_err("it is n1's");
+        assert_eq!(refused, "no relationship found between node 'n2' and this object");
+    }
+
+    #[test]
+    fn a_name_is_the_machines_that_has_it_now() {
+        let store = EphemeralStore::default();
+        let put = |name: &str, spec: Value| Operation::Put {
+            key: ObjectKey::new(resources::MACHINES, "", name).storage_key().into(),
+            value: json!({"spec": spec}).to_string().into_bytes().into(),
+        };
+        let stolen = json!({"identityKey": "AQI=", "voting": "Expelled"});
+        let operations = vec![
+            put("n1", json!({"identityKey": "AQI="})),
+            put("n2", json!({})),
+            put("n4", stolen),
+        ];
+        let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+        futures::executor::block_on(store.transact(transaction)).expect("committed");
+        let state = store.local();
+        let (this, that) = (identity(&[1, 2]), identity(&[3]));
+        assert_eq!(this.len(), 64);
+        assert_eq!(is_present("n1", Some(&this), &state), Ok(()));
+        assert_eq!(is_present("n3", None, &state), Ok(()), "nothing was proven");
+        for (node, uid, why) in [
+            ("n1", that.as_str(), "another machine has the name 'n1' now"),
+            ("n1", "", "another machine has the name 'n1' now"),
+            ("n2", &identity(&[]), "another machine has the name 'n2' now"),
+            ("n3", &this, "there is no machine 'n3' any more"),
+            ("n4", &this, "the machine 'n4' was expelled"),
+        ] {
+            assert_eq!(is_present(node, Some(uid), &state), Err(why.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_node_tells_of_its_own_allotments_and_orders_none() {
+        assert!(ask("get", "Allotment", "own") && ask("patch", "Allotment", "own/status"));
+        assert!(!ask("get", "Allotment", "other") && !ask("patch", "Allotment", "other/status"));
+        for (verb, path) in [("patch", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
+            assert!(!ask(verb, "Allotment", path), "{verb} {path}");
+        }
+    }
+
+    #[test]
+    fn a_node_keeps_the_record_of_the_volumes_that_it_has_a_copy_of() {
+        let ask = |verb, path| ask(verb, "ReplicatedVolume", path);
+        assert!(ask("get", "own") && ask("update", "own/status"));
+        assert!(!ask("get", "other") && !ask("update", "other/status"));
+        for (verb, path) in [("update", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
+            assert!(!ask(verb, path), "{verb} {path}");
+        }
+    }
+
+    #[test]
+    fn a_node_reads_its_own_pods() {
+        assert!(ask("get", "Pod", "p") && ask("get", "Pod", "p/status"));
+        assert!(!ask("get", "Pod", "q"));
+        assert!(ask("get", "Pod", "gone"), "the answer is that there is none");
+        for verb in ["list", "watch"] {
+            assert!(ask(verb, "Pod", "?spec.nodeName=n1,status.phase=Running"));
+            for all in ["", "?spec.nodeName=n2", "?spec.nodeName!=n1", "?status.phase=Running"] {
+                assert!(!ask(verb, "Pod", all), "{verb} {all}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_counts_up_the_events_of_its_own() {
+        for kind in ["Event", "events.k8s.io/Event"] {
+            assert!(ask("create", kind, "") && ask("patch", kind, "Pod-p"));
+            for about in ["Pod-p", "Pod-gone", "Node-n1", "none"] {
+                assert!(ask("get", kind, about), "{about}");
+            }
+            for about in ["Pod-q", "Node-n2", "Lease-n1"] {
+                assert!(!ask("get", kind, about), "{about}");
+            }
+            assert!(
+                !ask("list", kind, "") && !ask("watch", kind, "") && !ask("delete", kind, "Pod-p")
+            );
+        }
+    }
+
+    #[test]
+    fn a_node_makes_and_enters_no_pods() {
+        for (verb, path) in [
+            ("create", ""),
+            ("update", "p"),
+            ("patch", "p"),
+            ("deletecollection", "?spec.nodeName=n1"),
+            ("create", "p/binding"),
+            ("create", "p/eviction"),
+            ("create", "p/exec"),
+            ("get", "p/exec"),
+            ("create", "p/attach"),
+            ("get", "p/log"),
+            ("get", "p/proxy"),
+        ] {
+            assert!(!ask(verb, "Pod", path), "{verb} {path}");
+        }
+        assert!(ask("get", "Service", "web") && !ask("get", "Service", "web/proxy"));
+        assert!(!ask("get", "Node", "n1/proxy"));
+        assert!(!ask("create", "Deployment", ""));
+    }
+
+    #[test]
+    fn a_node_changes_only_what_has_its_name() {
+        for kind in ["Node", "Machine"] {
+            for path in ["n1", "n1/status"] {
+                assert!(ask("patch", kind, path) && ask("update", kind, path));
+            }
+            for path in ["n2", "n2/status"] {
+                assert!(!ask("patch", kind, path) && !ask("update", kind, path));
+            }
+            assert!(ask("watch", kind, "") && ask("get", kind, "n2"));
+            assert!(!ask("create", kind, ""), "a voter makes it, for who joins");
+            assert!(!ask("delete", kind, "n1"));
+        }
+        for (verb, path) in [("get", "n1/log"), ("get", "n2/report"), ("create", "n1/image")] {
+            assert!(!ask(verb, "Machine", path), "{verb} {path}");
+        }
+        assert!(ask("create", "ServiceAccount", "default/token"));
+        assert!(!ask("create", "ServiceAccount", "") && !ask("get", "ServiceAccount", "a/token"));
+        assert!(ask("update", "Lease", "n1") && ask("create", "Lease", ""));
+        assert!(!ask("update", "Lease", "n2") && !ask("list", "Lease", ""));
+    }
+}

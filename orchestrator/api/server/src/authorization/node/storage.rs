@@ -1,0 +1,125 @@
+//! What a node may ask for because its pods have claims ([`podium_types::node_scope::claims`]), and its own CSINode.
+
+use podium_store::View;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::node_scope::{claims, is_bound_to};
+use serde_json::Value;
+
+use super::{Asked, single};
+use crate::stored_objects::lookup;
+
+/// Whether that is a reason to let it.
+pub(super) fn allows(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> bool {
+    let resource = asked.resource.stored_as();
+    let reads = matches!((asked.subresource, verb), ("", "get" | "list" | "watch"));
+    if *resource == resources::CSI_NODES {
+        // The name of a new one is in the object.
+        let is_own = verb == "create" || single(asked).as_deref() == Some(node);
+        return asked.subresource.is_empty() && is_own && verb != "deletecollection";
+    }
+    let key = || Some(ObjectKey::new(resource.clone(), asked.namespace, single(asked)?));
+    if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
+        let of_status = matches!((asked.subresource, verb), ("status", "get" | "update" | "patch"));
+        return (reads || of_status)
+            && key()
+                .is_some_and(|key| claims_on(node, Some(asked.namespace), state).contains(&key));
+    }
+    if !reads || !claims::may_bring(resource) {
+        return false;
+    }
+    let brings =
+        |claim, key: &ObjectKey| claims::brought(claim, node, &lookup(state)).contains(key);
+    let claims = claims_on(node, None, state);
+    key().is_some_and(|key| claims.iter().any(|claim| brings(claim, &key)))
+}
+
+/// The claims of a node's pods, in one namespace or in all.
+fn claims_on(node: &str, namespace: Option<&str>, state: &View) -> Vec<ObjectKey> {
+    let (prefix, name) = (ObjectKey::prefix(&resources::PODS, namespace), format!("\"{node}\""));
+    // Most pods are of other nodes, and are not parsed to find that out.
+    let texts = state.range(&prefix).filter_map(|record| std::str::from_utf8(&record.value).ok());
+    let pods = texts.filter(|text| text.contains(&name)).map(serde_json::from_str::<Value>);
+    pods.flatten().filter(|pod| is_bound_to(pod, node)).flat_map(|pod| claims::of(&pod)).collect()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use podium_store::{EphemeralStore, Operation, StoreHandle, Transaction, TransactionId};
+    use podium_types::storage::attachment_name;
+    use podium_types::{GroupResource, kinds};
+    use serde_json::json;
+
+    use super::*;
+
+    pub(crate) fn claiming_pod(node: &str, claim: &str) -> Value {
+        let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);
+        json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": node, "volumes": volumes}})
+    }
+
+    /// The claim `data` of a pod on n1 has the volume `disk`; the claim `thief` of a pod on n2 only says so.
+    pub(crate) fn state() -> View {
+        let claim = |uid| json!({"metadata": {"uid": uid}, "spec": {"volumeName": "disk"}});
+        let secret = |name| json!({"namespace": "system", "name": name});
+        let volume = json!({"metadata": {"name": "disk"}, "spec": {"claimRef": {"uid": "1"}, "csi": {
+            "driver": "disks", "volumeHandle": "h",
+            "nodeStageSecretRef": secret("stage"), "controllerPublishSecretRef": secret("attach"),
+        }}});
+        let driver = json!({"spec": {"tokenRequests": [{"audience": "vault"}]}});
+        let put = |(resource, namespace, name, object): (GroupResource, &str, &str, Value)| {
+            let key = ObjectKey::new(resource, namespace, name).storage_key().into();
+            Operation::Put { key, value: object.to_string().into_bytes().into() }
+        };
+        let operations = [
+            (resources::PODS, "ns", "a", claiming_pod("n1", "data")),
+            (resources::PODS, "ns", "b", claiming_pod("n2", "thief")),
+            (resources::PERSISTENT_VOLUME_CLAIMS, "ns", "data", claim("1")),
+            (resources::PERSISTENT_VOLUME_CLAIMS, "ns", "thief", claim("2")),
+            (resources::PERSISTENT_VOLUMES, "", "disk", volume),
+            (resources::CSI_DRIVERS, "", "disks", driver),
+        ];
+        let (store, operations) = (EphemeralStore::default(), operations.map(put).to_vec());
+        let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+        futures::executor::block_on(store.transact(transaction)).expect("committed");
+        store.local()
+    }
+
+    /// `path`: namespace, name and subresource, with slashes between them.
+    fn may(node: &str, verb: &str, resource: &GroupResource, path: &str) -> bool {
+        let mut parts = path.split('/');
+        let [namespace, name, subresource] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        let resource = kinds::stored(resource).expect("served");
+        let asked = Asked { resource, subresource, namespace, name, fields: "" };
+        super::super::may(node, verb, asked, &state()).is_ok()
+    }
+
+    #[test]
+    fn a_node_reads_what_comes_with_the_claims_of_its_pods_and_no_more() {
+        let attachment = format!("/{}", attachment_name("disks", "h", "n1"));
+        for (resource, path) in [
+            (resources::PERSISTENT_VOLUME_CLAIMS, "ns/data"),
+            (resources::PERSISTENT_VOLUMES, "/disk"),
+            (resources::VOLUME_ATTACHMENTS, attachment.as_str()),
+            (resources::SECRETS, "system/stage"),
+        ] {
+            assert!(may("n1", "get", &resource, path), "{path}");
+            assert!(!may("n2", "get", &resource, path), "{path}");
+            assert!(!may("n1", "list", &resource, ""), "{path}");
+            for verb in ["update", "patch", "delete"] {
+                assert!(!may("n1", verb, &resource, path), "{verb} {path}");
+            }
+        }
+        assert!(!may("n1", "get", &resources::SECRETS, "system/attach"), "it is the controller's");
+    }
+
+    #[test]
+    fn a_node_writes_the_status_of_its_pods_claims_and_its_own_drivers() {
+        let claims = resources::PERSISTENT_VOLUME_CLAIMS;
+        assert!(may("n1", "update", &claims, "ns/data/status"));
+        assert!(!may("n2", "update", &claims, "ns/data/status"));
+        assert!(!may("n1", "update", &resources::PERSISTENT_VOLUMES, "/disk/status"));
+        assert!(may("n1", "create", &resources::CSI_NODES, ""));
+        assert!(may("n1", "update", &resources::CSI_NODES, "/n1"));
+        assert!(!may("n1", "update", &resources::CSI_NODES, "/n2"));
+    }
+}

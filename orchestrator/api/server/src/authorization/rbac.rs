@@ -1,0 +1,267 @@
+//! Who may do what, by roles and their bindings (RBAC).
+//!
+//! ```text
+//!   user, groups ──► bindings of the cluster and of the namespace ──► roles ──► rules: does one allow it?
+//! ```
+//!
+//! Decided on the state that is handed in, as everything about objects is. What was read of a record is remembered for as long as the
+//! record is the same ([`memory`]), so a request costs a look at the bindings of two places, and no JSON.
+//!
+//! Whoever gives a right away must have it (`admission::escalation`). The roles that every cluster has are in [`defaults`]; until a leader has
+//! made them, they count all the same.
+
+pub mod defaults;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
+use std::sync::{Arc, LazyLock};
+
+use futures::FutureExt as _;
+use podium_store::{
+    EphemeralStore, Operation, Record, StoreHandle as _, Transaction, TransactionId, View,
+};
+use podium_types::k8s::api::rbac::v1::{RoleRef, Subject as Grantee};
+use podium_types::kind::resources;
+use podium_types::kinds::rbac::rule::{self, Deed, PolicyRule};
+use podium_types::selector::FieldSelector;
+use podium_types::{ObjectKey, canonical};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{Attributes, Decision, Subject};
+use crate::authentication::User;
+use crate::authentication::service_account::account_name;
+use crate::memory::Memory;
+
+/// See the module. It holds nothing but what it remembers.
+#[derive(Debug, Default)]
+pub struct Roles {
+    bindings: Memory<Bindings>,
+    rules: Memory<Vec<PolicyRule>>,
+}
+
+/// For whom which roles are, in one place.
+#[derive(Debug, Default)]
+struct Bindings(BTreeMap<Holder, BTreeSet<RoleKey>>);
+
+/// Whom a binding names.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Holder {
+    User(String),
+    Group(String),
+}
+
+/// Where a role is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct RoleKey {
+    /// `clusterrole`
+    kind: &'static str,
+    name: String,
+    stored: String,
+}
+
+/// What matters of a Role or a ClusterRole.
+#[derive(Deserialize)]
+struct RoleText {
+    #[serde(default)]
+    rules: Option<Vec<PolicyRule>>,
+}
+
+/// What matters of a RoleBinding or a ClusterRoleBinding.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct BindingText {
+    role_ref: RoleRef,
+    #[serde(default)]
+    subjects: Option<Vec<Grantee>>,
+}
+
+/// What a cluster knows before a leader has made the first roles: just those.
+static BEGINNING: LazyLock<View> = LazyLock::new(|| {
+    let put = |(key, object): (ObjectKey, Value)| Operation::Put {
+        key: key.storage_key().into(),
+        value: canonical::encode(&object).into(),
+    };
+    let operations = defaults::objects().into_iter().map(put).collect();
+    let store = EphemeralStore::default();
+    let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+    // It answers at once.
+    let _ = store.transact(transaction).now_or_never();
+    store.local()
+});
+
+impl Roles {
+    /// Whether a role allows it; if not, which roles are missing that were to say so.
+    pub(crate) fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
+        let Attributes { user, verb, subject, fields } = request;
+        match subject {
+            Subject::Path(path) => {
+                self.look(user, "", state, |rule| rule::allows_path(rule, verb, path))
+            }
+            Subject::Object { resource, subresource, namespace, name } => {
+                // Who selects one object by its name asks for no more than that one.
+                let selects = name.is_empty() && matches!(verb, "list" | "watch");
+                let fields = if selects { fields } else { "" };
+                let selector = FieldSelector::parse(resource, fields).ok();
+                let selected = selector.as_ref().and_then(|it| it.exact("metadata.name"));
+                let (group, plural) = (&*resource.names.group, &*resource.names.resource);
+                let name = selected.unwrap_or(name);
+                let deed = Deed { verb, group, resource: plural, subresource, name };
+                self.look(user, namespace, state, |rule| rule::allows(rule, deed))
+            }
+        }
+    }
+
+    fn look(
+        &self,
+        user: &User,
+        namespace: &str,
+        state: &View,
+        allows: impl Fn(&PolicyRule) -> bool,
+    ) -> Decision {
+        let mut missing = Vec::new();
+        let found = self.each(user, namespace, state, |role, rules| match rules {
+            Some(rules) => rules.iter().any(&allows),
+            None => {
+                missing.push(absent(role));
+                false
+            }
+        });
+        if found {
+            return Decision::Allow;
+        }
+        Decision::Deny(match missing.as_slice() {
+            [] => String::new(),
+            [one] => format!("RBAC: {one}"),
+            several => format!("RBAC: [{}]", several.join(", ")),
+        })
+    }
+
+    /// Everything that somebody's roles allow in a namespace, and which of the roles are missing.
+    #[must_use]
+    pub fn rules_of(
+        &self,
+        user: &User,
+        namespace: &str,
+        state: &View,
+    ) -> (Vec<PolicyRule>, Vec<String>) {
+        let (mut all, mut missing) = (Vec::new(), Vec::new());
+        self.each(user, namespace, state, |role, rules| {
+            match rules {
+                Some(rules) => all.extend(rules.iter().cloned()),
+                None => missing.push(absent(role)),
+            }
+            false
+        });
+        (all, missing)
+    }
+
+    /// The rules of a role that a binding in a namespace (empty: of the cluster) refers to; `None` if there is no such role.
+    #[must_use]
+    pub fn rules_behind(
+        &self,
+        role: &RoleRef,
+        namespace: &str,
+        state: &View,
+    ) -> Option<Arc<Vec<PolicyRule>>> {
+        self.rules_at(&RoleKey::new(role, namespace)?.stored, state)
+    }
+
+    /// Shows each role that somebody has there, until one will do.
+    fn each(
+        &self,
+        user: &User,
+        namespace: &str,
+        state: &View,
+        mut will_do: impl FnMut(&RoleKey, Option<&[PolicyRule]>) -> bool,
+    ) -> bool {
+        let bindings = ObjectKey::prefix(&resources::CLUSTER_ROLE_BINDINGS, Some(""));
+        let state = if state.range(&bindings).next().is_some() { state } else { &BEGINNING };
+        let in_namespace = || ObjectKey::prefix(&resources::ROLE_BINDINGS, Some(namespace));
+        let places = [Some(bindings), (!namespace.is_empty()).then(in_namespace)];
+        for place in places.into_iter().flatten() {
+            let bindings = self.bindings.recall(&place, || state.range(&place), Bindings::read);
+            for role in bindings.of(user) {
+                let rules = self.rules_at(&role.stored, state);
+                if will_do(role, rules.as_ref().map(|rules| rules.as_slice())) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    fn rules_at(&self, role: &str, state: &View) -> Option<Arc<Vec<PolicyRule>>> {
+        let record = state.get(role)?;
+        Some(self.rules.recall(
+            role,
+            || iter::once(record),
+            |records| {
+                let role = records.first().and_then(|record| parse::<RoleText>(record));
+                role.and_then(|role| role.rules).unwrap_or_default()
+            },
+        ))
+    }
+}
+
+impl Bindings {
+    fn read(records: &[Arc<Record>]) -> Self {
+        let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+        for record in records {
+            let Some(binding) = parse::<BindingText>(record) else { continue };
+            let namespace = ObjectKey::parse(&record.key).map(|key| key.namespace);
+            let namespace = namespace.unwrap_or_default();
+            let Some(role) = RoleKey::new(&binding.role_ref, &namespace) else { continue };
+            for subject in binding.subjects.iter().flatten() {
+                if let Some(holder) = Holder::new(subject, &namespace) {
+                    all.entry(holder).or_default().insert(role.clone());
+                }
+            }
+        }
+        Self(all)
+    }
+
+    fn of(&self, user: &User) -> impl Iterator<Item = &RoleKey> {
+        let user_and_groups = iter::once(Holder::User(user.name.clone()))
+            .chain(user.groups.iter().cloned().map(Holder::Group));
+        user_and_groups.filter_map(|holder| self.0.get(&holder)).flatten()
+    }
+}
+
+impl Holder {
+    fn new(subject: &Grantee, namespace: &str) -> Option<Self> {
+        let name = subject.name.clone();
+        match subject.kind.as_str() {
+            "User" => Some(Self::User(name)),
+            "Group" => Some(Self::Group(name)),
+            "ServiceAccount" => {
+                let given = subject.namespace.as_deref().filter(|given| !given.is_empty());
+                let namespace = given.unwrap_or(namespace);
+                (!namespace.is_empty()).then(|| Self::User(account_name(namespace, &name)))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl RoleKey {
+    fn new(role: &RoleRef, namespace: &str) -> Option<Self> {
+        let (kind, resource, namespace) = match role.kind.as_str() {
+            "ClusterRole" => ("clusterrole", resources::CLUSTER_ROLES, ""),
+            "Role" if !namespace.is_empty() => ("role", resources::ROLES, namespace),
+            _ => return None,
+        };
+        let stored = ObjectKey::new(resource, namespace, &role.name).storage_key();
+        Some(Self { kind, name: role.name.clone(), stored })
+    }
+}
+
+fn parse<Text: DeserializeOwned>(record: &Record) -> Option<Text> {
+    // What does not have the shape of its kind gives nobody a right.
+    serde_json::from_slice(&record.value).ok()
+}
+
+fn absent(role: &RoleKey) -> String {
+    format!("{}.rbac.authorization.k8s.io {:?} not found", role.kind, role.name)
+}

@@ -1,0 +1,143 @@
+//! The rules of the cluster: administrators and our own parts may do everything, a node may do what its own work needs
+//! ([`super::node`]), and everybody what their roles allow ([`super::rbac`]).
+
+use futures::future::{BoxFuture, FutureExt as _, ready};
+use podium_store::View;
+use podium_types::kinds::rbac::rule::listed;
+
+use super::node::{self, Asked};
+use super::rbac::Roles;
+use super::{Attributes, Authorizer, Decision, PathRule, ResourceRule, Rules, Subject};
+use crate::authentication::{INTERNAL, MASTERS, User};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct ClusterRules {
+    roles: Roles,
+}
+
+impl Authorizer for ClusterRules {
+    fn authorize<'a>(&'a self, request: Attributes<'a>, state: View) -> BoxFuture<'a, Decision> {
+        ready(self.decide(request, &state)).boxed()
+    }
+
+    fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
+        let all = || vec!["*".to_owned()];
+        if may_everything(user) {
+            let on_objects = ResourceRule {
+                verbs: all(),
+                api_groups: all(),
+                resources: all(),
+                resource_names: Vec::new(),
+            };
+            return Rules {
+                resource_rules: vec![on_objects],
+                non_resource_rules: vec![PathRule { verbs: all(), paths: all() }],
+                ..Rules::default()
+            };
+        }
+        let (held, missing) = self.roles.rules_of(user, namespace, state);
+        let mut rules = Rules { evaluation_error: missing.join(", "), ..Rules::default() };
+        for rule in held {
+            let of = |part| listed(part).to_vec();
+            if listed(&rule.resources).is_empty() {
+                let (paths, verbs) = (of(&rule.non_resource_urls), rule.verbs);
+                rules.non_resource_rules.push(PathRule { verbs, paths });
+            } else {
+                rules.resource_rules.push(ResourceRule {
+                    api_groups: of(&rule.api_groups),
+                    resources: of(&rule.resources),
+                    resource_names: of(&rule.resource_names),
+                    verbs: rule.verbs,
+                });
+            }
+        }
+        rules.incomplete = !missing.is_empty();
+        if user.as_node().is_some() {
+            rules.incomplete = true;
+            rules.evaluation_error = "what a node may do depends on its pods".to_owned();
+        }
+        rules
+    }
+}
+
+impl ClusterRules {
+    fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
+        if may_everything(request.user) {
+            return Decision::Allow;
+        }
+        let reason = match decide_for_node(request, state) {
+            Some(Verdict::Allowed) => return Decision::Allow,
+            Some(Verdict::Unknown(reason)) => return Decision::Deny(reason),
+            Some(Verdict::Refused(reason)) => reason,
+            None => String::new(),
+        };
+        match self.roles.decide(request, state) {
+            Decision::Deny(_) if !reason.is_empty() => Decision::Deny(reason),
+            decision => decision,
+        }
+    }
+}
+
+/// What a node's work says of a request.
+enum Verdict {
+    Allowed,
+    /// Its work does not need it; a role may allow it.
+    Refused(String),
+    /// Whoever asks is not the node.
+    Unknown(String),
+}
+
+/// `None` if it is no node that asks for objects.
+fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
+    let node = request.user.as_node()?;
+    let Subject::Object { resource, subresource, namespace, name } = request.subject else {
+        return None;
+    };
+    if let Err(reason) = node::is_present(node, request.user.uid.as_deref(), state) {
+        return Some(Verdict::Unknown(reason));
+    }
+    let asked = Asked { resource, subresource, namespace, name, fields: request.fields };
+    Some(match node::may(node, request.verb, asked, state) {
+        Ok(()) => Verdict::Allowed,
+        Err(reason) => Verdict::Refused(reason),
+    })
+}
+
+/// Those whose rights no object says, and none can take away.
+pub(crate) fn may_everything(user: &User) -> bool {
+    user.is_in(MASTERS) || user.is_in(INTERNAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{EphemeralStore, StoreHandle};
+    use podium_types::kind::resources;
+    use podium_types::kinds;
+
+    use super::*;
+
+    fn allowed(user: &User, verb: &str, subject: Subject<'_>) -> bool {
+        let state = EphemeralStore::default().local();
+        let request = Attributes { user, verb, subject, fields: "" };
+        ClusterRules::default().decide(request, &state) == Decision::Allow
+    }
+
+    fn pods(user: &User, verb: &str) -> bool {
+        let resource = kinds::stored(&resources::PODS).expect("served");
+        allowed(user, verb, Subject::Object { resource, subresource: "", namespace: "", name: "" })
+    }
+
+    #[test]
+    fn strangers_may_ask_only_whether_the_server_lives() {
+        let get = |user: &User, path: &str| allowed(user, "get", Subject::Path(path));
+        assert!(get(&User::anonymous(), "/livez"));
+        assert!(get(&User::anonymous(), "/version"));
+        assert!(!get(&User::anonymous(), "/api"));
+        assert!(!get(&User::anonymous(), "/versions"));
+        assert!(get(&User::authenticated("bob", []), "/apis/apps/v1"));
+        assert!(!pods(&User::authenticated("bob", []), "list"));
+        assert!(pods(&User::admin(), "deletecollection"));
+        assert!(pods(&User::system("node:n1"), "deletecollection"), "a part of a voter");
+    }
+}

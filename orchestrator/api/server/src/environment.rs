@@ -1,0 +1,14 @@
+//! The injected dependencies that the audit log and the OIDC authenticator share with the request pipeline.
+
+use std::sync::Arc;
+
+use podium_store::StoreHandle;
+
+use crate::callbacks::Callbacks;
+use crate::seams::Clock;
+
+pub(crate) struct Environment {
+    pub(crate) store: Arc<dyn StoreHandle>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) callbacks: Arc<dyn Callbacks>,
+}

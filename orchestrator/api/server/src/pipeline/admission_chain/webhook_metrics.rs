@@ -1,0 +1,73 @@
+//! What has come of the calls of webhooks, by the names of kube-apiserver's metrics.
+
+use std::time::Duration;
+
+use podium_telemetry::{Histogram, Page, Series};
+
+use super::Operation;
+
+/// The result of one webhook call.
+#[derive(Clone, Copy)]
+pub(crate) enum WebhookResult {
+    Allowed,
+    Denied,
+    FailedOpen,
+    FailedClosed,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct WebhookCalls {
+    times: Series<4, Histogram>,
+    rejections: Series<4, u64>,
+    passed_over: Series<2, u64>,
+}
+
+impl Default for WebhookCalls {
+    fn default() -> Self {
+        Self {
+            times: Series::new(["name", "operation", "rejected", "type"]),
+            rejections: Series::new(["error_type", "name", "operation", "type"]),
+            passed_over: Series::new(["name", "type"]),
+        }
+    }
+}
+
+impl WebhookCalls {
+    pub(crate) fn note(
+        &self,
+        name: &str,
+        mutates: bool,
+        operation: Operation,
+        result: WebhookResult,
+        time: Duration,
+    ) {
+        let operation = operation.as_str();
+        let kind = if mutates { "admit" } else { "validating" };
+        let rejection = match result {
+            WebhookResult::Allowed => None,
+            WebhookResult::Denied => Some("no_error"),
+            WebhookResult::FailedOpen => {
+                self.passed_over.change([name, kind], |count| *count = count.saturating_add(1));
+                None
+            }
+            WebhookResult::FailedClosed => Some("calling_webhook_error"),
+        };
+        if let Some(error) = rejection {
+            self.rejections
+                .change([error, name, operation, kind], |count| *count = count.saturating_add(1));
+        }
+        let rejected = if rejection.is_some() { "true" } else { "false" };
+        self.times.change([name, operation, rejected, kind], |times| times.note(time, 1));
+    }
+
+    pub(crate) fn write(&self, page: &mut Page) {
+        let name = |rest| format!("apiserver_admission_webhook_{rest}");
+        page.histogram(&name("admission_duration_seconds"), "How long webhooks took.");
+        self.times.each(|labels, times| page.times(labels, times));
+        page.counter(&name("rejection_count"), "Requests that they have refused, or failed.");
+        self.rejections.each(|labels, count| page.count(labels, *count));
+        page.counter(&name("fail_open_count"), "How often one has failed and was passed over.");
+        self.passed_over.each(|labels, count| page.count(labels, *count));
+    }
+}

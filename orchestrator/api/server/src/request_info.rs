@@ -1,0 +1,204 @@
+//! What a request asks for: the one reading of method and path that the audit log, flow schemas, metrics and servers of others go by.
+//!
+//! Only the form of the path is looked at, so there is an answer also for what nobody serves. Which of our own resources is meant, and
+//! what is done with it, says `http::route`.
+
+use http::{Method, Uri};
+use serde::Serialize;
+
+use crate::query::{Query, decode};
+
+/// See the module.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Asked {
+    /// As roles spell it.
+    pub(crate) verb: String,
+    /// Empty if it is that of a resource.
+    pub(crate) path: String,
+    /// `None` if the path is of no resource.
+    pub(crate) object: Option<Object>,
+    /// Who has to understand it.
+    pub(crate) reader: Reader,
+}
+
+/// What a path of a resource names. What it does not name is empty.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Object {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) api_group: String,
+    pub(crate) api_version: String,
+    pub(crate) resource: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) subresource: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) namespace: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) name: String,
+}
+
+/// Who answers a request. It has to be read as they will read it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reader {
+    This,
+    /// The server of an APIService. Where it is not known what that makes of a request, it is taken for the larger wish.
+    Another,
+}
+
+impl Asked {
+    pub(crate) fn of(method: &Method, uri: &Uri, reader: Reader) -> Self {
+        let parts = uri.path().split('/').filter(|part| !part.is_empty());
+        let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
+        let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+        // As the oldest clients ask, which other servers still answer.
+        let said =
+            matches!(parts[..], ["apis", _, _, "watch" | "proxy", _, ..]).then(|| parts.remove(3));
+        let Some(mut object) = object(&parts, reader) else {
+            return Self {
+                verb: on_path(method),
+                path: uri.path().to_owned(),
+                object: None,
+                reader,
+            };
+        };
+        if said == Some("proxy") {
+            object.subresource.clear();
+        }
+        let verb = said.or_else(|| verb(method, uri, &mut object, reader));
+        let verb = verb.map_or_else(|| on_path(method), str::to_owned);
+        Self { verb, path: String::new(), object: Some(object), reader }
+    }
+
+    /// Whether its answer goes on for as long as the client wants, or the other end.
+    pub(crate) fn goes_on(&self) -> bool {
+        const STREAMS: [&str; 6] = ["attach", "audit", "exec", "log", "portforward", "proxy"];
+        let part = self.object.as_ref().map_or("", |it| &it.subresource);
+        self.verb == "watch" || STREAMS.contains(&part)
+    }
+}
+
+/// The verb of a request for what is no resource.
+pub(crate) fn on_path(method: &Method) -> String {
+    if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() }
+}
+
+fn object(parts: &[&str], reader: Reader) -> Option<Object> {
+    let (group, version, rest) = match parts {
+        ["api", version, rest @ ..] => ("", *version, rest),
+        ["apis", group, version, rest @ ..] => (*group, *version, rest),
+        _ => return None,
+    };
+    // Here a custom kind may be called `status`; to Kubernetes' library every group has namespaces.
+    let has_namespaces = group.is_empty() || reader == Reader::Another;
+    let (namespace, rest) = match rest {
+        // A namespace is in itself.
+        ["namespaces", name] | ["namespaces", name, "status" | "finalize", ..]
+            if has_namespaces =>
+        {
+            (*name, rest)
+        }
+        ["namespaces", namespace, rest @ ..] if !rest.is_empty() => (*namespace, rest),
+        rest => ("", rest),
+    };
+    let part = |index: usize| rest.get(index).copied().unwrap_or_default().to_owned();
+    (!rest.is_empty()).then(|| Object {
+        api_group: group.to_owned(),
+        api_version: version.to_owned(),
+        namespace: namespace.to_owned(),
+        resource: part(0),
+        name: part(1),
+        subresource: part(2),
+    })
+}
+
+/// A list or a watch that selects one name is about that object.
+fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: Reader) -> Option<&'static str> {
+    let is_one = !object.name.is_empty();
+    match *method {
+        Method::GET | Method::HEAD => {}
+        Method::POST => return Some("create"),
+        Method::PUT => return Some("update"),
+        Method::PATCH => return Some("patch"),
+        Method::DELETE => return Some(if is_one { "delete" } else { "deletecollection" }),
+        _ => return None,
+    }
+    let query = Query::parse(uri.query().unwrap_or_default());
+    if is_one {
+        let watches = reader == Reader::This && object.subresource.is_empty();
+        return Some(if watches && query.flag("watch") { "watch" } else { "get" });
+    }
+    let name = query.get("fieldSelector").and_then(|selector| selected(selector, reader));
+    name.unwrap_or_default().clone_into(&mut object.name);
+    Some(if query.flag("watch") { "watch" } else { "list" })
+}
+
+fn selected(selector: &str, reader: Reader) -> Option<&str> {
+    let term = match reader {
+        // Behind a backslash a comma parts nothing, and a rule for one name would hide a list of all.
+        Reader::This if selector.contains('\\') => None,
+        Reader::This => selector.split(',').find_map(|term| term.strip_prefix("metadata.name=")),
+        Reader::Another => selector.strip_prefix("metadata.name="),
+    }?;
+    let name = term.strip_prefix('=').unwrap_or(term);
+    // With more terms than this one, another server might drop the selector as malformed, and list all.
+    (reader == Reader::This || !name.contains([',', ';', '%', '\\', '='])).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `verb group|resource|subresource|namespace|name`
+    fn asked(request: &str, reader: Reader) -> String {
+        let (method, uri) = request.split_once(' ').expect("two words");
+        let (method, uri) = (method.parse().expect("a method"), uri.parse().expect("a URI"));
+        let Asked { verb, object, .. } = Asked::of(&method, &uri, reader);
+        let object = object
+            .map(|it| [it.api_group, it.resource, it.subresource, it.namespace, it.name].join("|"));
+        format!("{verb} {}", object.unwrap_or_default()).trim().to_owned()
+    }
+
+    #[test]
+    fn method_and_path_say_what_is_asked_for() {
+        for (request, expected) in [
+            ("GET /api/v1/pods", "list |pods|||"),
+            ("GET //api/v1/namespaces/a/%73ecrets/b", "get |secrets||a|b"),
+            ("GET /api/v1/namespaces/a/pods/b?watch=1", "watch |pods||a|b"),
+            ("GET /api/v1/namespaces/a/pods/b/proxy/c/d?watch=1", "get |pods|proxy|a|b"),
+            ("GET /api/v1/nodes?fieldSelector=a=b,metadata.name==n", "list |nodes|||n"),
+            ("GET /api/v1/nodes?fieldSelector=a!=b%5C,metadata.name=n", "list |nodes|||"),
+            ("PUT /api/v1/namespaces/a/finalize", "update |namespaces|finalize|a|a"),
+            ("DELETE /api/v1/namespaces/a", "delete |namespaces||a|a"),
+            ("DELETE /apis/a.b/v1/namespaces/a/status", "deletecollection a.b|status||a|"),
+            ("GET /apis/a.b/v1/watch/fish", "watch a.b|fish|||"),
+            ("POST /apis/apps/v1", "post"),
+            ("HEAD /healthz", "get"),
+        ] {
+            assert_eq!(asked(request, Reader::This), expected, "{request}");
+        }
+    }
+
+    #[test]
+    fn what_is_for_another_server_is_read_as_that_reads_it() {
+        for (request, expected) in [
+            ("GET /", "get"),
+            ("GET /fish", "list g|fish|||"),
+            ("GET /fish?watch=1", "watch g|fish|||"),
+            ("GET /fish?watch=FALSE", "list g|fish|||"),
+            ("GET /fish/f?watch=1", "get g|fish|||f"),
+            ("GET /watch/namespaces/a/fish/f", "watch g|fish||a|f"),
+            ("GET /proxy/fish/f/more", "proxy g|fish|||f"),
+            ("GET /namespaces/a", "get g|namespaces||a|a"),
+            ("PUT /namespaces/a/status", "update g|namespaces|status|a|a"),
+            ("POST /namespaces/a/fish/", "create g|fish||a|"),
+            ("DELETE /namespaces/a/fish", "deletecollection g|fish||a|"),
+            ("PATCH /namespaces/a/fish/f/fin/more", "patch g|fish|fin|a|f"),
+            ("GET /fish?fieldSelector=metadata.name%3Df", "list g|fish|||f"),
+            ("GET /fish?fieldSelector=metadata.name%3Df,a!=;", "list g|fish|||"),
+            ("DELETE /fish?fieldSelector=metadata.name%3Df", "deletecollection g|fish|||"),
+        ] {
+            let request = request.replacen(' ', " /apis/g/v", 1);
+            assert_eq!(asked(&request, Reader::Another), expected, "{request}");
+        }
+    }
+}

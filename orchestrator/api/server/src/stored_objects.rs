@@ -1,0 +1,10 @@
+//! Lookup of decoded objects in a view of the store.
+
+use podium_store::View;
+use podium_types::ObjectKey;
+use serde_json::Value;
+
+/// Finds the objects of a view.
+pub(crate) fn lookup(view: &View) -> impl Fn(&ObjectKey) -> Option<Value> {
+    |key| serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()
+}
