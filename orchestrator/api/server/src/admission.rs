@@ -26,6 +26,7 @@ mod routes;
 mod runtime_class;
 mod service_account;
 mod trust_bundles;
+mod version_gate;
 mod webhooks;
 
 use std::sync::Arc;
@@ -60,6 +61,7 @@ pub use routes::Routes;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
 pub use trust_bundles::TrustBundles;
+pub use version_gate::VersionGate;
 pub use webhooks::{WebhookConditions, Webhooks};
 
 impl Pipeline {
@@ -99,6 +101,7 @@ impl Admission {
                 Arc::new(CertificateRequests),
             ],
             validating: vec![
+                Arc::new(VersionGate::default()),
                 Arc::new(CustomRules),
                 Arc::new(NodeRestriction),
                 Arc::new(NodeLimits::default()),

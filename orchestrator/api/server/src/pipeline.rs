@@ -43,6 +43,7 @@ mod store_quota;
 mod token;
 mod troubles;
 mod update;
+mod version_skew;
 mod watch;
 mod write;
 

@@ -48,6 +48,7 @@ pub mod switches;
 pub mod table;
 pub mod time;
 pub mod validation;
+pub mod version_gate;
 mod workload;
 
 pub use k8s_openapi as k8s;

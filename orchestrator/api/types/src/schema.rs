@@ -13,12 +13,12 @@ mod compile;
 mod cursor;
 mod custom;
 mod decode;
-mod foreign;
 mod merge;
 mod owners;
 mod protobuf;
 pub(crate) mod structural;
 mod tree;
+mod unknown_fields;
 pub mod weight;
 mod zeros;
 
@@ -32,10 +32,10 @@ use serde_json::Value;
 
 pub use cursor::{Cursor, Strategy};
 pub use decode::{DecodeError, Decoded, FieldValidation, check, decode};
-pub use foreign::keep_foreign;
 pub use merge::{Mark, Merge};
 pub use owners::{ItemKey, Parts};
 pub use protobuf::{ProtobufError, read_protobuf};
+pub use unknown_fields::UnknownFields;
 pub use zeros::without_zeros;
 
 pub(crate) use decode::custom::prune;

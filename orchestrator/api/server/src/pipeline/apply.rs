@@ -72,7 +72,7 @@ impl Pipeline {
                 applied.map_err(|conflicts| Status::apply_conflict(&conflicts))?;
             Ok(Wanted { object, warnings: warnings.clone(), managers: Some(managers) })
         };
-        self.change(user, target, options, &wanted).await
+        self.change(user, target, options, &wanted, &|_| None).await
     }
 
     async fn apply_as_new(

@@ -14,6 +14,7 @@ use super::managed::Owners;
 use super::read::check_verb;
 use super::room::{self, Growth};
 use super::served::parse;
+use super::version_skew::Skew;
 use super::write::Write;
 use super::{
     FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation,
@@ -36,6 +37,9 @@ pub(super) struct Wanted {
 
 /// Makes it of the object as it is stored, and as the client sees it.
 pub(super) type Wish<'a> = dyn Fn(&Value, &Value) -> Result<Wanted, Status> + Send + Sync + 'a;
+
+/// Returns the requested object before decoding, given the present one.
+pub(super) type Undecoded<'a> = dyn Fn(&Value) -> Option<Value> + Send + Sync + 'a;
 
 impl Pipeline {
     /// Replaces an object, or a part of it. With a resourceVersion only if it is still at that one.
@@ -62,7 +66,11 @@ impl Pipeline {
             };
             Ok(Wanted { object: decoded.object, warnings: decoded.warnings, managers: None })
         };
-        self.change(user, target, options, &wanted).await
+        let undecoded = |_: &Value| match &input {
+            Input::Json(bytes) => serde_json::from_slice(bytes).ok(),
+            Input::Object(object) => Some(object.clone()),
+        };
+        self.change(user, target, options, &wanted, &undecoded).await
     }
 
     /// Changes an object, or a part of it, by a patch. Applied again if the object changes meanwhile.
@@ -88,7 +96,8 @@ impl Pipeline {
             managed::tell(&target.resource.definition, stored, &mut present);
             apply_patch(kind, &present, patch, validation)
         };
-        self.change(user, target, options, &wanted).await
+        let undecoded = |present: &Value| patch.apply(kind, present).ok();
+        self.change(user, target, options, &wanted, &undecoded).await
     }
 
     /// Makes `wanted` of the present object until nobody else was faster.
@@ -98,6 +107,7 @@ impl Pipeline {
         target: &Target<'_>,
         options: &WriteOptions,
         wanted: &Wish<'_>,
+        undecoded: &Undecoded<'_>,
     ) -> Result<Written, Status> {
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
@@ -113,11 +123,8 @@ impl Pipeline {
             if wanted.managers.is_none() {
                 wanted.object = whole(target, wanted.object, &stored);
             }
-            // A status is all that its writer says; the rest of the object is everybody's.
-            if part_of(target) != Some("status") {
-                let kind = &target.resource.definition.forms[0].kind;
-                schema::keep_foreign(&kind.schema, &mut wanted.object, &stored);
-            }
+            let skew = Skew::of(user, target, &view);
+            skew.preserve(target, &mut wanted.object, &stored, || undecoded(&present));
             let (mut draft, said) =
                 self.draft(user, target, wanted, &stored, &view, options).await?;
             warnings.extend(said);
@@ -332,6 +339,12 @@ fn apply_patch(
     patch: &Patch,
     validation: FieldValidation,
 ) -> Result<Wanted, Status> {
+    // Strict validation must not blame the client for fields that a newer release has stored.
+    let is_strict = validation == FieldValidation::Strict;
+    let pruned = (is_strict && schema::UnknownFields::of(&kind.schema).occur_in(present))
+        .then(|| schema::check(kind, present.clone(), FieldValidation::Ignore).ok())
+        .flatten();
+    let present = pruned.as_ref().map_or(present, |it| &it.object);
     let mut patched = patch.apply(kind, present).map_err(|error| match error {
         PatchError::Malformed(why) => Status::bad_request(why),
         PatchError::Unfit(why) => Status::unprocessable(why),

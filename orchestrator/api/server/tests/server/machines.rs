@@ -284,3 +284,29 @@ async fn metrics_are_of_the_machines_that_answer_and_of_their_own_pods() {
     assert!(text.lines().any(|it| it == line), "{text}");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_wide_config_setting_needs_every_machine_to_support_it() {
+    let (server, _) = with_machine().await;
+    server.create(MACHINES, &json!({"metadata": {"name": "n2"}})).await;
+    let patch = async |path: &str, patch: Value| {
+        let headers = [("content-type", "application/merge-patch+json")];
+        assert_eq!(server.call("PATCH", path, &headers, &patch.to_string()).await.0, 200);
+    };
+    let apply_beside = async |version: &str| {
+        let status = json!({"status": {"version": version, "os": {}}});
+        patch(&format!("{MACHINES}/n2/status"), status).await;
+        let config = "cluster:\n  nodeEvictionSeconds: 60\n---\n";
+        server.call("PUT", &format!("{MACHINES}/n1/config"), &[], config).await
+    };
+    let (code, _, text) = apply_beside("0.1.0").await;
+    assert!(
+        code == 403 && text.contains("cluster.nodeEvictionSeconds requires Podium 0.2.0"),
+        "{text}"
+    );
+    assert_eq!(apply_beside("0.2.0").await.0, 200);
+    let delay = json!({"metadata": {"annotations": {"podium.dev/node-eviction-seconds": "60"}}});
+    patch("/api/v1/namespaces/kube-system", delay).await;
+    assert_eq!(apply_beside("0.1.0").await.0, 200, "the setting is already in effect");
+    server.stop().await;
+}

@@ -56,6 +56,28 @@ impl<'a> Cursor<'a> {
         }
     }
 
+    /// The schema definition of this object, such as `io.k8s.api.core.v1.PodSpec`.
+    pub(crate) fn definition(self) -> Option<&'a str> {
+        let Shape::Object(index) = self.shape else { return None };
+        Some(&self.tree.ty(*index).definition)
+    }
+
+    /// The last segment of [`Self::definition`].
+    pub(crate) fn type_name(self) -> Option<&'a str> {
+        self.definition()?.rsplit('.').next()
+    }
+
+    /// Whether this object's type belongs to the `podium.dev` group.
+    pub(crate) fn is_podium_type(self) -> bool {
+        self.definition().is_some_and(|it| it.starts_with("dev.podium."))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn field_names(self) -> Vec<&'a str> {
+        let Shape::Object(index) = self.shape else { return Vec::new() };
+        self.tree.ty(*index).fields().iter().map(|it| &*it.name).collect()
+    }
+
     /// What has owners of its own here.
     #[must_use]
     pub fn parts(self) -> Parts<'a> {

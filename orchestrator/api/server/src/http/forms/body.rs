@@ -118,6 +118,12 @@ pub(in crate::http) fn lenient_yaml(body: &Bytes) -> Option<Value> {
     serde_saphyr::from_slice_with_options(body, yaml_options(DuplicateKeyPolicy::LastWins)).ok()
 }
 
+/// The documents of a YAML stream; none if it is malformed.
+pub(in crate::http) fn yaml_documents(text: &str) -> Vec<Value> {
+    let options = yaml_options(DuplicateKeyPolicy::LastWins);
+    serde_saphyr::from_multiple_with_options(text, options).unwrap_or_default()
+}
+
 fn json(body: &Bytes) -> Result<Value, Status> {
     serde_json::from_slice(body).map_err(|error| {
         Status::bad_request(format!("error decoding the body of the request: {error}"))

@@ -17,6 +17,8 @@ use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use crate::admission::VersionGate;
+use crate::http::forms::body::yaml_documents;
 use crate::http::reply::{self, Reply};
 use crate::http::route::ResourcePath;
 use crate::http::watching::closed;
@@ -92,6 +94,10 @@ impl Server {
             )));
         }
         let text = str::from_utf8(&body).map_err(|_| Status::bad_request("a config is text"))?;
+        // The machine reports syntax errors.
+        for config in yaml_documents(text) {
+            VersionGate::check_config(&self.pipeline.store().local(), &path.name, &config)?;
+        }
         let order = Order::TryConfig {
             text: text.to_owned(),
             seconds: context.query.number("trialSeconds")?.unwrap_or(TRIAL_SECONDS),

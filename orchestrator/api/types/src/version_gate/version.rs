@@ -1,0 +1,82 @@
+//! Release versions, and the version of a machine according to its Machine object.
+
+use std::fmt;
+
+use crate::canonical::pick;
+
+/// `MAJOR.MINOR.PATCH`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version([u16; 3]);
+
+impl Version {
+    /// Builds that predate the first release, although they report its number.
+    pub(super) const PRE_RELEASE: Self = Self([0, 0, 0]);
+    const FIRST: Self = Self([0, 1, 0]);
+
+    /// The version of this build.
+    #[must_use]
+    pub fn current() -> Self {
+        Self::parse(env!("CARGO_PKG_VERSION")).expect("Cargo checks the version")
+    }
+
+    /// Ignores a suffix that starts with `+` or `-`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let mut numbers = text.split(['+', '-']).next()?.split('.').map(|it| it.parse().ok());
+        Some(Self([numbers.next()??, numbers.next()??, numbers.next()??]))
+    }
+
+    /// Reads the `version` field of a JSON object. Numbers below the first release belong to test images.
+    fn of(object: &str) -> Option<Self> {
+        let [version] = pick(object, ["version"]);
+        Self::parse(version?.trim_matches('"')).filter(|it| *it >= Self::FIRST)
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::PRE_RELEASE => out.write_str("pre-release"),
+            Self([major, minor, patch]) => write!(out, "{major}.{minor}.{patch}"),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct MachineVersion {
+    /// `status.version`.
+    pub reported: Version,
+    /// The oldest version that the machine runs or may boot without a further request. Gates compare with this.
+    pub supported: Version,
+}
+
+impl MachineVersion {
+    /// Reads a stored Machine without decoding all of it. `None` if it reports no release; such a machine closes no gate.
+    #[must_use]
+    pub fn of(machine: &[u8]) -> Option<Self> {
+        fn fields<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [&'a str; N] {
+            pick(object, names).map(Option::unwrap_or_default)
+        }
+        let [spec, status] = fields(str::from_utf8(machine).ok()?, ["spec", "status"]);
+        let reported = Version::of(status)?;
+        let ([desired], [os]) = (fields(spec, ["os"]), fields(status, ["os"]));
+        // Every release reports `status.os`.
+        if reported == Version::FIRST && os.is_empty() {
+            return Some(Self { reported, supported: Version::PRE_RELEASE });
+        }
+        let [running, other] = fields(os, ["running", "other"]);
+        let fallback = Version::of(other).filter(|_| fields(running, ["blessed"]) != ["true"]);
+        let next = Version::of(desired).filter(|_| fields(desired, ["boot"]) == ["true"]);
+        let supported = fallback.into_iter().chain(next).fold(reported, Ord::min);
+        Some(Self { reported, supported })
+    }
+}
+
+impl fmt::Display for MachineVersion {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { reported, supported } = *self;
+        if supported == reported || supported == Version::PRE_RELEASE {
+            return write!(out, "{supported}");
+        }
+        write!(out, "{reported}, may roll back to {supported}")
+    }
+}
