@@ -1,21 +1,21 @@
 //! Putting a node together, in the order in which its parts need each other.
 
-mod authority;
 mod backup;
-mod balancer;
-mod disk_care;
-mod disks;
-mod filter;
+mod cidrs;
+mod console_status;
+mod crash_log;
 mod gateway;
+mod load_balancer;
 mod membership;
 mod netboot;
-mod paths;
-mod ranges;
-mod recorder;
-mod reporter;
-mod symptoms;
+mod network_policy;
+mod pki;
+mod pod_network;
+mod problem_detector;
+mod storage;
+mod store_disk;
 mod telemetry;
-mod version;
+mod upgrade;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -39,47 +39,47 @@ use podium_images::Images;
 use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
 use podium_leader::{Leading, Seats};
+use podium_membership::node_name;
+use podium_membership::quorum_recovery::Recoverer;
+use podium_membership::startup::{Anew, Cluster, Meeting, Opened, Options};
+use podium_node_common::init_client::{self, InitEvents};
+use podium_node_health::self_check::Checkup;
+use podium_node_images::{ImageCollection, LocalImages, Neighbourhood};
+use podium_node_network::ip_families::{self, Families};
+use podium_node_network::overlay::{self, Published};
+use podium_node_network::pod_network::{Network, SharedDataplane};
+use podium_node_network::service_proxy::{self, ThisNode};
+use podium_node_network::{api_proxy, dns};
+use podium_pki::ca::{ServerNames, Shown};
+use podium_pki::ca_discovery::Prover;
+use podium_pki::csr_signer::{self, Signer};
+use podium_pki::pod_certificates::PodCertificates;
+use podium_pki::service_account_tokens::PodTokens;
 use podium_store::{Electorate as _, MemberId, Mirror, Store, StoreHandle, TokioRuntime};
+use podium_upgrade::Os;
 use podium_uplink::crowd;
+use podium_uplink::directory::{self, Directory};
+use podium_uplink::heartbeat::{Board, Heart, KnownVoters};
 use podium_uplink::names::Names;
+use podium_uplink::withdrawal::Progress;
+use podium_uplink::worker::NodeService;
 use tokio::sync::watch;
 
-use crate::authority::{ServerNames, Shown};
-use crate::cluster::{Cluster, Meeting, Opened, Options};
-use crate::directory::{self, Directory};
-use crate::families::{self, Families};
-use crate::health::Checkup;
-use crate::heartbeat::{Board, Heart, KnownVoters};
-use crate::images::{ImageCollection, LocalImages, Neighbourhood};
-use crate::init_events::{self, InitEvents};
-use crate::lead::Here;
-use crate::machines::local::AUDIT_FOLDER;
-use crate::machines::orders;
+use crate::leader_environment::Here;
+use crate::machine_api::commands;
+use crate::machine_api::local::AUDIT_FOLDER;
 use crate::manifests;
-use crate::name;
-use crate::names;
-use crate::network::{Network, SharedDataplane};
-use crate::os::Os;
-use crate::overlay::{self, Published};
-use crate::pod_certificates::PodCertificates;
-use crate::prover::Prover;
-use crate::recovery::Recoverer;
-use crate::references::Replica;
-use crate::register::{Marks, Registration};
-use crate::services::{self, ThisNode};
-use crate::sessions::Sessions;
-use crate::signer::{self, Signer};
-use crate::sinks::{Events, Statuses};
+use crate::object_source::Replica;
+use crate::peer_sessions::Sessions;
+use crate::pod_watch;
+use crate::registration::{Marks, Registration};
+use crate::status_writer::{Events, Statuses};
 use crate::streams::local::Streams;
 use crate::streams::proxy::PodStreamProxy;
-use crate::tokens::PodTokens;
-use crate::withdrawal::Progress;
-use crate::worker::{self, NodeService};
-use crate::workload;
 
+use cidrs::Ranges;
+use console_status::Said;
 use membership::{Membership, VoterParts};
-use ranges::Ranges;
-use reporter::Said;
 
 const STATE: &str = "/var/lib/podium";
 /// The API's port on every node.
@@ -88,9 +88,6 @@ const API_PORT: u16 = 6443;
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 /// Between the end of the pods and the end of this process.
 const CLOSING: Duration = Duration::from_secs(1);
-
-/// Told why the program has to begin anew.
-pub(crate) type Anew = watch::Sender<Option<&'static str>>;
 
 /// What the parts share.
 struct Parts {
@@ -107,7 +104,7 @@ struct Parts {
     cluster: Cluster,
     /// None on a worker.
     voter: Option<VoterParts>,
-    published: watch::Receiver<crate::authority::Published>,
+    published: watch::Receiver<podium_pki::ca::Published>,
     directory: watch::Receiver<Directory>,
     cut_off: watch::Sender<Option<String>>,
     /// Once the heart beats, and since when.
@@ -128,17 +125,17 @@ struct Parts {
 /// store again. Pods are left as they are.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
-    crate::disks::thaw();
+    podium_node_storage::thaw();
     rustls::crypto::ring::default_provider()
         .install_default()
         .map_err(|_| anyhow::anyhow!("TLS is set up twice"))?;
-    let (config, status) = init_events::introduce().await?;
-    let machine = init_events::listen()?;
+    let (config, status) = init_client::introduce().await?;
+    let machine = init_client::listen()?;
     let said = Said::start(&machine, status.hostname, config.timings.factor.max(1), started);
     let options = Options {
         state: STATE.into(),
         expect: config.cluster.expect,
-        encrypts: crate::store_key::is_the_only_version(&status.slots),
+        encrypts: crate::store_key_rotation::is_the_only_version(&status.slots),
         factor: config.timings.factor.max(1),
     };
     let opened = Opened::open(options).await?;
@@ -166,10 +163,10 @@ async fn enter(
     let Said { name: named, no_place, trouble, cut_off, registered, checkup } = said;
     wait_for_address(&mut machine).await;
     // With an address comes what DHCP calls the machine.
-    let (_, machine_status) = init_events::introduce().await?;
+    let (_, machine_status) = init_client::introduce().await?;
     let configured = config.machine.hostname.as_deref();
     let name =
-        name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
+        node_name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
     named.send_replace(name.clone());
     let meeting = Meeting {
         name: name.clone(),
@@ -203,8 +200,8 @@ async fn enter(
     let ranges = Ranges::new(&config, node_pods)?;
     let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
     let parts = Parts {
-        families: families::follow(Arc::clone(&state), ranges.ipv4()),
-        disks: disks::open(&config),
+        families: ip_families::follow(Arc::clone(&state), ranges.ipv4()),
+        disks: storage::open(&config),
         config,
         machine_status,
         machine,
@@ -220,7 +217,7 @@ async fn enter(
         cut_off,
         board: Arc::default(),
         checkup,
-        dataplane: Arc::new(Mutex::new(paths::open_dataplane(ranges, &overlay)?)),
+        dataplane: Arc::new(Mutex::new(pod_network::open_dataplane(ranges, &overlay)?)),
         ranges,
         overlay,
         dns: Arc::default(),
@@ -281,18 +278,21 @@ impl Parts {
         tokio::spawn(collection.run());
         let handle = Arc::clone(&self.state);
         self.start_gateway(&progress);
-        tokio::spawn(services::run(
+        tokio::spawn(service_proxy::run(
             Arc::clone(&handle),
             ThisNode::new(self.name.clone(), API_PORT),
             (self.machine.addresses.clone(), self.families.clone()),
             Arc::clone(&self.dataplane),
             Arc::clone(&progress),
         ));
-        tokio::spawn(services::ranges::run(Arc::clone(&handle), Arc::clone(&self.dataplane)));
+        tokio::spawn(service_proxy::service_cidrs::run(
+            Arc::clone(&handle),
+            Arc::clone(&self.dataplane),
+        ));
         let overlay = self.start_paths(agent.clone());
         let nameservers = self.machine.nameservers.clone();
         let place = (self.ranges.dns, self.ranges.cluster_pods);
-        names::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
+        dns::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
         // Nobody else sets it.
         let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay));
         let _ = self.checkup.directory.set(self.directory.clone());
@@ -318,7 +318,7 @@ impl Parts {
         };
         // Nobody else sets it.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
-        tokio::spawn(workload::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
+        tokio::spawn(pod_watch::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
         tokio::spawn(self.registration(agent.clone(), &os).run(registered));
         let (close, closed) = watch::channel(false);
         let server = match &self.voter {
@@ -386,7 +386,7 @@ impl Parts {
             pipeline: voter.pipeline.clone(),
             client: Arc::clone(&self.client),
         }));
-        tokio::spawn(signer::run(Signer {
+        tokio::spawn(csr_signer::run(Signer {
             pipeline: voter.pipeline.clone(),
             authority: Arc::clone(&voter.authority),
         }));
@@ -409,7 +409,7 @@ impl Parts {
         };
         Ok(tokio::spawn(async move {
             tokio::select! {
-                never = worker::door::run(listener, voters) => never,
+                never = api_proxy::run(listener, voters) => never,
                 _ = closed.wait_for(|closed| *closed) => {}
             }
         }))
@@ -441,15 +441,15 @@ impl Parts {
     }
 
     fn open_images(&self) -> anyhow::Result<Images> {
-        let config = crate::images::config(&self.config);
+        let config = podium_node_images::config(&self.config);
         let folder = Path::new(STATE).join("images");
-        orders::forget_images(&folder, &self.machine_status.boot_id)
+        commands::forget_images(&folder, &self.machine_status.boot_id)
             .context("forget the images")?;
         Images::open(folder, config).context("open the images")
     }
 
     async fn start_agent(&self, images: Images, progress: Arc<Progress>) -> anyhow::Result<Agent> {
-        let addresses = paths::for_pods(&self.machine.addresses.borrow());
+        let addresses = pod_network::for_pods(&self.machine.addresses.borrow());
         let mut config =
             AgentConfig::shipped(self.name.clone(), addresses, vec![IpAddr::V4(self.ranges.dns)]);
         config.withdraw_limit = config.withdraw_limit.saturating_mul(self.config.timings.factor);
@@ -472,7 +472,7 @@ impl Parts {
         let (drivers, start_disks) = self.disks();
         let env = AgentEnv {
             drivers,
-            storage: Arc::new(crate::claims::Storage::new(&store, &self.client)),
+            storage: Arc::new(podium_node_storage::pvc_client::Storage::new(&store, &self.client)),
             objects: Arc::new(Replica::new(store)),
             statuses: Arc::new(Statuses::new(Arc::clone(&self.client))),
             events: Arc::new(Events::start(Arc::clone(&self.client), Arc::clone(&self.clock))),

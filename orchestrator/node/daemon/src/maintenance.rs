@@ -8,7 +8,7 @@
 //!
 //! While it waits, the first who comes is obeyed (`podium_init::maintenance`): the machine has nothing yet that anybody could be known by.
 
-mod metadata;
+mod cloud_metadata;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -21,15 +21,14 @@ use podium_init::maintenance::{Answer, Ask, CALL, CONFIG_URL, Description, FRAME
 use podium_init::protocol::{Client, NodeReport, Request, StateStatus};
 use podium_init::{config, hardware};
 use podium_limits::{Bounds, Strangers};
+use podium_node_common::http_client;
+use podium_node_common::init_client::{self, InitEvents, ask};
 use podium_peer::setup::{End, LONG_PATIENCE, PATIENCE, PORT};
 use podium_peer::{Session, frame};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
-
-use crate::init_events::{self, InitEvents, ask};
-use crate::web;
 
 /// Between two tries for a config, and two calls to the network.
 const AGAIN: Duration = Duration::from_secs(3);
@@ -40,12 +39,12 @@ const IMAGE_BYTES_MAX: usize = 85 << 20;
 
 /// Whether the firmware's DMI data identifies a known cloud. Makes no network request.
 pub(crate) fn is_on_cloud() -> bool {
-    metadata::of_this_machine().is_some()
+    cloud_metadata::of_this_machine().is_some()
 }
 
 /// Returns when the machine ends.
 pub(crate) async fn run() -> anyhow::Result<()> {
-    let machine = init_events::listen()?;
+    let machine = init_client::listen()?;
     let mut ending = machine.ending.clone();
     tokio::select! {
         failed = get_going(machine) => failed,
@@ -83,7 +82,7 @@ async fn get_going(mut machine: InitEvents) -> anyhow::Result<()> {
 async fn say(message: String) {
     let name = ask(Client::status).await.map(|status| status.hostname).unwrap_or_default();
     let role = "maintenance".to_owned();
-    init_events::report(NodeReport { name, message, role, ..NodeReport::default() }).await;
+    init_client::report(NodeReport { name, message, role, ..NodeReport::default() }).await;
 }
 
 async fn call(from: IpAddr) -> std::io::Result<usize> {
@@ -98,12 +97,12 @@ async fn fetch() -> bool {
     let line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
     let url =
         line.split_whitespace().rev().find_map(|it| it.strip_prefix(CONFIG_URL)?.strip_prefix('='));
-    let service = metadata::of_this_machine();
+    let service = cloud_metadata::of_this_machine();
     let fetch = async || {
-        let client = web::client(web::trust(None))?;
+        let client = http_client::client(http_client::trust(None))?;
         let text = match (url, service) {
             (Some(url), _) => Some(from_url(&client, url).await?),
-            (None, Some(service)) => service.user_data(&client, metadata::ADDRESS).await?,
+            (None, Some(service)) => service.user_data(&client, cloud_metadata::ADDRESS).await?,
             (None, None) => None,
         };
         let Some(text) = text else { return anyhow::Ok(false) };
@@ -126,7 +125,7 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
         .replace("{mac}", &mac)
         .replace("{serial}", &hardware::firmware_says("product_serial"))
         .replace("{uuid}", &hardware::firmware_says("product_uuid"));
-    let body = web::body(client.get(url), FRAME_BYTES / 2).await?;
+    let body = http_client::body(client.get(url), FRAME_BYTES / 2).await?;
     Ok(config::text_from_bytes(&body.context("the server has none")?)?)
 }
 
@@ -135,10 +134,11 @@ async fn consider(text: String) -> anyhow::Result<String> {
     let machine = config::decode(&text)?.machine;
     if let Some(url) = machine.install.and_then(|install| install.image) {
         let proxy = machine.proxy.map(|it| podium_tls::Proxy::new(&it.url, &it.except));
-        let trust = web::trust(machine.certificates.as_deref());
-        let client = web::client_with_proxy(trust, &proxy.unwrap_or_default())?;
-        let image =
-            web::body(client.get(url), IMAGE_BYTES_MAX).await.context("machine.install.image")?;
+        let trust = http_client::trust(machine.certificates.as_deref());
+        let client = http_client::client_with_proxy(trust, &proxy.unwrap_or_default())?;
+        let image = http_client::body(client.get(url), IMAGE_BYTES_MAX)
+            .await
+            .context("machine.install.image")?;
         keep_image(&image.context("machine.install.image: the server has none")?)?;
     }
     Ok(ask(|init| init.configure(text, Duration::ZERO, true)).await?.changes.concat())
@@ -146,7 +146,8 @@ async fn consider(text: String) -> anyhow::Result<String> {
 
 /// Whole, or not there; and who reads the one before goes on with that.
 fn keep_image(image: &[u8]) -> anyhow::Result<()> {
-    crate::files::replace(IMAGE.as_ref(), image).context("there is no room for the image")
+    podium_node_common::atomic_file::replace(IMAGE.as_ref(), image)
+        .context("there is no room for the image")
 }
 
 async fn describe() -> anyhow::Result<Description> {

@@ -13,8 +13,8 @@
 //! Invariants: the mark's absence guards the first step and a key's presence the second, so neither happens twice; what a
 //! user deletes afterwards stays deleted.
 
-mod once;
-mod standard;
+mod apply_once;
+mod defaults;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,17 +24,17 @@ use podium_api::client::SharedClient;
 use podium_api::pipeline::{FieldValidation, WriteOptions};
 use podium_api::{Pipeline, Status, Target, User, shipped};
 use podium_init::config::Manifests;
+use podium_node_common::events;
 use podium_store::{Guard, Operation, Record, StoreError, Transaction, TransactionId};
 use podium_types::kinds::{self, resources};
 use podium_types::{GroupResource, Notice, ObjectKey, Regarding, Severity, namespace, object};
 use serde_json::Value;
 
-use crate::sinks;
-use once::Once;
+use apply_once::Once;
 
 /// That the config's manifests were taken over; outside of `/registry/`, where no object of the API is.
 const MARK: &str = "/podium/manifests";
-/// The same for [`standard`], which clusters that are older than it get too. A mark and a slash stand before the keys of those that
+/// The same for [`defaults`], which clusters that are older than it get too. A mark and a slash stand before the keys of those that
 /// are not made yet.
 const STANDARD: &str = "/podium/standard-disks";
 /// The same for the class `replicated`, which came later still.
@@ -118,7 +118,7 @@ impl Maker {
         };
         if waiting.iter().any(needs) {
             // What fails is told and tried again there. Whose kind is missing waits; the others do not wait with it.
-            let _ = crate::shipped::ensure(&self.pipeline).await;
+            let _ = crate::builtin_objects::ensure(&self.pipeline).await;
         }
         let mut left = 0;
         for record in waiting {
@@ -134,8 +134,8 @@ impl Maker {
             Vec::new()
         });
         let documents = match mark {
-            STANDARD => standard::documents(&documents, self.default_class(&documents).await?),
-            REPLICATED => standard::replicated(&documents, self.default_class(&documents).await?),
+            STANDARD => defaults::documents(&documents, self.default_class(&documents).await?),
+            REPLICATED => defaults::replicated(&documents, self.default_class(&documents).await?),
             _ => documents,
         };
         let count = documents.len();
@@ -161,7 +161,7 @@ impl Maker {
         let classes: Vec<Value> =
             state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect();
         let voters = store.status().membership.voters.last().map_or(0, BTreeSet::len);
-        Ok(standard::default_class(voters, config.iter().chain(&classes)))
+        Ok(defaults::default_class(voters, config.iter().chain(&classes)))
     }
 
     /// Tries one; whether nothing is left to do about it.
@@ -235,7 +235,7 @@ impl Maker {
             action: "",
             component: "podium",
         };
-        sinks::record(&self.client, &**self.pipeline.clock(), &notice).await;
+        events::record(&self.client, &**self.pipeline.clock(), &notice).await;
     }
 
     async fn transact(

@@ -7,10 +7,10 @@ use podium_api::auth::certificate::AdminKey;
 use podium_api::http::Server;
 use podium_api::machines::MachineStreams;
 use podium_backup::wire::COPY_PORT;
+use podium_backup_service::{Backups, Desk, Holder, Spare};
 
 use super::{Parts, STATE, VoterParts};
-use crate::backup::{Backups, Desk, Holder, Spare};
-use crate::machines::local::Hold;
+use crate::machine_api::local::Hold;
 
 impl Parts {
     /// This machine's part. A spare that it has is offered from now on, whether a voter is heard or not.

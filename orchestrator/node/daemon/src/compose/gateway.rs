@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use podium_node_network::gateway::Gateway;
+use podium_node_network::gateway::process::Process;
+use podium_node_network::gateway::status_writer::Leader;
+use podium_uplink::withdrawal::Progress;
+
 use super::Parts;
-use crate::gateway::Gateway;
-use crate::gateway::leader::Leader;
-use crate::gateway::process::Process;
-use crate::shipped;
-use crate::withdrawal::Progress;
+use crate::builtin_objects;
 
 impl Parts {
     /// Before the service table is first programmed: from now on a pod that ends waits for the gateway too.
@@ -15,7 +16,7 @@ impl Parts {
         progress.routed(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());
         if let Some(pipeline) = &pipeline {
-            tokio::spawn(shipped::run(pipeline.clone()));
+            tokio::spawn(builtin_objects::run(pipeline.clone()));
         }
         let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
         let gateway = Gateway {

@@ -13,22 +13,21 @@ use podium_api::seams::{Clock, SystemIds};
 use podium_bootstrap::{Joined, MemberList};
 use podium_init::config::MachineConfig;
 use podium_link::Cidr;
+use podium_membership::join_server::{self, Enroller};
+use podium_membership::startup::Cluster;
+use podium_membership::{address_verification, join_client};
+use podium_node_telemetry::metrics::voter::VoterMetrics;
+use podium_pki::ca::{Authority, Published, front_proxy};
+use podium_pki::node_credential::Keeper;
+use podium_pki::service_account_tokens;
 use podium_store::{HistoryLimits, Mirror, Store, StoreHandle, TokioRuntime};
+use podium_uplink::directory::{self, Directory};
+use podium_uplink::voters::VoterKeyCache;
+use podium_uplink::worker::{self, AnyVoter, Remote};
 use tokio::sync::watch;
 
-use super::ranges::pipeline_config;
+use super::cidrs::pipeline_config;
 use super::{Anew, STATE};
-use crate::addresses;
-use crate::authority::{Authority, Published, front_proxy};
-use crate::cluster::Cluster;
-use crate::credential::Keeper;
-use crate::directory::{self, Directory};
-use crate::enroller::{self, Enroller};
-use crate::enrolment;
-use crate::metrics::voter::VoterMetrics;
-use crate::tokens;
-use crate::voters::VoterKeyCache;
-use crate::worker::{self, AnyVoter, Remote};
 
 /// What a machine is of the cluster.
 pub(super) struct Membership {
@@ -86,7 +85,7 @@ pub(super) async fn voter(
     let https = Arc::new(Https::new(Arc::clone(&state)).trusting(own_authorities));
     let expressions = podium_cel::Pool::new(
         &[podium_cel::ROLE],
-        podium_cel::Limits::within(crate::os::free_memory_bytes()),
+        podium_cel::Limits::within(podium_upgrade::free_memory_bytes()),
     );
     let pipeline = Pipeline::new(Arc::clone(&state), clock, ids, pipeline_config(config)?)
         .with_expressions(Arc::new(expressions))
@@ -98,11 +97,11 @@ pub(super) async fn voter(
     let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
     let authority = Arc::new(Authority::obtain(&*state).await?);
     tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
-    tokens::prepare(Arc::clone(&state)).await;
-    let node_pods = enrolment::enrol(&enrolment, &client, || state.local(), no_place).await;
+    service_account_tokens::prepare(Arc::clone(&state)).await;
+    let node_pods = join_client::enrol(&enrolment, &client, || state.local(), no_place).await;
     let directory = directory::follow(Arc::clone(&state), &cluster.voters);
-    tokio::spawn(enroller::found_token(pipeline.clone()));
-    tokio::spawn(addresses::prove(
+    tokio::spawn(join_server::found_token(pipeline.clone()));
+    tokio::spawn(address_verification::prove(
         Arc::clone(&state),
         Arc::clone(&client),
         Arc::clone(&cluster.peers),
@@ -182,7 +181,7 @@ async fn keep_credential(
     state: Arc<dyn StoreHandle>,
     dial: Arc<dyn worker::Dial>,
 ) {
-    crate::follow::first_known(&*state).await;
+    podium_uplink::follow::first_known(&*state).await;
     let identity = Path::new(STATE).join("identity");
     Keeper::new(&identity, &name, at_first.follow(state), dial).run(watch::Sender::new(None)).await;
 }

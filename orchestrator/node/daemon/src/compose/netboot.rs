@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use podium_membership::netboot::Netboot;
+
 use super::Parts;
-use crate::netboot::Netboot;
 
 impl Parts {
     /// Every node can boot them. To let one in takes a voter, who may write Machines.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use podium_agent::Agent;
 use podium_exporter::{Folders, Shipper, Tallies};
 use podium_init::recorder;
+use podium_node_common::quarantine;
+use podium_node_telemetry::export::{self, Known};
+use podium_node_telemetry::metrics::Pages;
+use podium_uplink::withdrawal::Progress;
 
 use super::{Parts, STATE};
-use crate::export::{self, Known};
-use crate::metrics::Pages;
-use crate::quarantine;
-use crate::withdrawal::Progress;
 
 impl Parts {
     /// Sends logs whenever somebody wants them; gives the pages.

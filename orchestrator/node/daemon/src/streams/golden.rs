@@ -1,9 +1,9 @@
-//! See [`crate::golden`].
+//! Golden bytes of `podium-streams/1`. They never change, because several versions share a cluster during an upgrade.
 
 use podium_api::streams::{ExecRequest, LogOptions};
+use podium_uplink::golden::check;
 
 use super::wire::{Answer, Ask, Down, End, Pod, Up};
-use crate::golden::check;
 
 fn pod() -> Pod {
     Pod { namespace: "default".to_owned(), name: "a".to_owned(), uid: "u".to_owned() }

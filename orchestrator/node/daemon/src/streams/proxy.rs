@@ -5,7 +5,9 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use podium_api::Status;
 use podium_api::streams::{Connection, ExecRequest, ExecSession, LogOptions, PodStreams};
+use podium_node_common::peer_session;
 use podium_peer::{Peers, Protocol};
+use podium_uplink::directory::Directory;
 use serde_json::Value;
 use std::sync::Arc;
 use tokio::net::TcpStream;
@@ -13,7 +15,6 @@ use tokio::sync::watch;
 use tokio_rustls::TlsStream;
 
 use super::remote;
-use crate::directory::Directory;
 
 /// What the API of a voter asks.
 pub(crate) struct PodStreamProxy {
@@ -35,7 +36,8 @@ impl PodStreamProxy {
     }
 
     async fn open(&self, node: &str) -> Result<TlsStream<TcpStream>, Status> {
-        let opened = open(&self.peers, &self.directory, node, Protocol::Streams).await;
+        let opened =
+            peer_session::open(&self.peers, &self.directory, node, Protocol::Streams).await;
         opened.map_err(|reason| {
             Status::service_unavailable(format!("node {node} cannot be reached: {reason}"))
         })
@@ -61,18 +63,6 @@ pub(crate) fn allow_backpressure(session: &TlsStream<TcpStream>) {
     if let Err(error) = socket2::SockRef::from(session.get_ref().0).set_tcp_user_timeout(None) {
         tracing::debug!(%error, "cannot clear TCP_USER_TIMEOUT");
     }
-}
-
-/// Opens a session with a machine of the cluster; the error says why there is none.
-pub(crate) async fn open(
-    peers: &Peers,
-    machines: &watch::Receiver<Directory>,
-    machine: &str,
-    protocol: Protocol,
-) -> Result<TlsStream<TcpStream>, String> {
-    let key = machines.borrow().get(machine).map(|entry| entry.key.clone());
-    let key = key.ok_or("it is no machine of this cluster")?;
-    Ok(peers.open(&key, protocol).await?.stream)
 }
 
 impl PodStreams for PodStreamProxy {

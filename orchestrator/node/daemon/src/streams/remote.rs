@@ -10,6 +10,7 @@ use podium_api::streams::{
 use podium_peer::frame::{self, FrameError};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{OsImage, object};
+use podium_uplink::worker::Session;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{
@@ -20,7 +21,6 @@ use tokio::sync::{mpsc, oneshot};
 use super::wire::{
     Answer, Ask, BACKPRESSURE_LIMIT, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up,
 };
-use crate::worker::Session;
 
 /// A machine's report is a few KiB.
 const REPORT_PARTS_MAX: usize = 8;

@@ -13,7 +13,7 @@ use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::Depth;
 use serde::{Deserialize, Serialize};
 
-use crate::machines::unfit;
+use crate::machine_api::unfit;
 
 /// A frame holds at most one part of a stream; the rest is names and arguments.
 pub(super) const FRAME_BYTES: usize = 256 * 1024;

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::super::serve::serve;
 use super::*;
-use crate::machines::unfit;
+use crate::machine_api::unfit;
 
 /// A node whose only program repeats its input, says the sizes of its terminal, and ends with 7.
 struct Echo;

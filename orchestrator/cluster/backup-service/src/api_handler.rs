@@ -1,0 +1,107 @@
+//! What administrators ask a voter about backups. The paths are those of `podium_backup::wire`.
+
+use std::sync::Arc;
+
+use anyhow::ensure;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt as _};
+use podium_api::Status;
+use podium_api::http::{BackupAnswer, BackupRequest};
+use podium_api::machines::ImageBody;
+use podium_backup::{Key, Writer, archive, wire};
+use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::{Backups, KEY, key, restore};
+
+/// See the module.
+pub struct Desk(pub Arc<Backups>);
+
+impl podium_api::http::Backups for Desk {
+    fn place(&self) -> (&'static str, &'static str) {
+        (wire::PATH, wire::ABOUT)
+    }
+
+    fn answer<'a>(
+        &'a self,
+        request: BackupRequest<'a>,
+    ) -> BoxFuture<'a, Result<BackupAnswer, Status>> {
+        Box::pin(async move {
+            let answer = match (request.method, request.path) {
+                ("GET", wire::ARCHIVE) => self.archive().await.map(BackupAnswer::Stream),
+                _ => self.document(request).await.map(BackupAnswer::Document),
+            };
+            answer.map_err(|error| match error.downcast_ref() {
+                Some(of_store) => Status::from_store(of_store),
+                None => Status::bad_request(format!("{error:#}")),
+            })
+        })
+    }
+}
+
+impl Desk {
+    async fn document(&self, request: BackupRequest<'_>) -> anyhow::Result<Value> {
+        let (backups, BackupRequest { method, path, about, body }) = (&*self.0, request);
+        match (method, path) {
+            ("GET", wire::KEY) => {
+                let key = key(&backups.store.read().await?).ok();
+                let fingerprint = key.map(|key| key.fingerprint());
+                return Ok(json!({"fingerprint": fingerprint, "restoreHold": true}));
+            }
+            ("GET", wire::RESTORE) => {
+                return Ok(json!(restore::mark(&backups.store.read().await?).map(|it| it.0)));
+            }
+            ("POST", wire::RESTORE) => return Ok(json!(backups.begin(read(body).await?).await?)),
+            ("PUT", wire::KEY) => self.set_key(Key::parse(&whole(body).await?)?).await?,
+            ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
+            ("POST", wire::RECORDS) => backups.fill(about, read(body).await?).await?,
+            ("POST", wire::END) => backups.end(about, read(body).await?).await?,
+            _ => anyhow::bail!("backups have nothing to {method} at {path}"),
+        }
+        Ok(json!({}))
+    }
+
+    async fn set_key(&self, key: Key) -> anyhow::Result<()> {
+        let guard = match self.0.store.read().await?.get(KEY) {
+            Some(before) => Guard::At(KEY.into(), before.mod_revision),
+            None => Guard::Absent(KEY.into()),
+        };
+        self.0
+            .write(guard, vec![Operation::Put { key: KEY.into(), value: key.text().into() }])
+            .await
+    }
+
+    /// By a task of its own, which gives its snapshots back also when the client is gone.
+    async fn archive(&self) -> anyhow::Result<ImageBody> {
+        let (backups, view) = (Arc::clone(&self.0), self.0.store.read().await?);
+        let (key, (sink, mut entries)) = (key(&view)?, mpsc::channel::<Vec<u8>>(1));
+        tokio::spawn(async move {
+            let mut writer = Writer::new(&key, &sink);
+            let write = async {
+                let root = backups.take(&mut writer, view).await?;
+                anyhow::Ok(writer.finish(&root).await?)
+            };
+            let failure = write.await.err().map(|error| format!("{error:#}"));
+            // Who is gone needs no end.
+            let _ = sink.send(archive::end(&failure.unwrap_or_default())).await;
+        });
+        let entries = stream::poll_fn(move |context| entries.poll_recv(context)).map(Bytes::from);
+        Ok(stream::iter([Bytes::from_static(archive::BEGINNING)]).chain(entries).map(Ok).boxed())
+    }
+}
+
+async fn read<T: DeserializeOwned>(body: ImageBody) -> anyhow::Result<T> {
+    Ok(postcard::from_bytes(&whole(body).await?)?)
+}
+
+async fn whole(mut body: ImageBody) -> anyhow::Result<Vec<u8>> {
+    let mut whole = Vec::new();
+    while let Some(part) = body.next().await {
+        whole.extend_from_slice(&part?);
+        ensure!(whole.len() <= TRANSACTION_LIMIT_BYTES, "it is more than a transaction takes");
+    }
+    Ok(whole)
+}

@@ -1,0 +1,26 @@
+//! The status of the BackupPlan, for Prometheus. Every voter says it, and nothing without a plan.
+
+use podium_store::View;
+use podium_telemetry::Page;
+use podium_types::kinds::podium::backup_plan::CONDITIONS;
+
+/// In the order of [`CONDITIONS`].
+const TASKS: [&str; 3] = ["backup", "rehearsal", "workers"];
+
+/// See the module.
+pub fn write(page: &mut Page, state: &View) {
+    let Some(plan) = super::plan_of(state) else { return };
+    let status = plan.status;
+    page.gauge("podium_backup_ok", "Whether the last attempt has done all that it should.");
+    for (task, kind) in TASKS.into_iter().zip(CONDITIONS) {
+        if let Some(condition) = status.conditions.iter().find(|it| it["type"] == kind) {
+            page.count(&[("task", task)], u64::from(condition["status"] == "True"));
+        }
+    }
+    let help = "When the last attempt ended that has got to its end; 0 if none has.";
+    page.gauge("podium_backup_last_success_timestamp_seconds", help);
+    for (task, run) in TASKS.into_iter().zip([status.backup, status.rehearsal, status.workers]) {
+        let seconds = run.succeeded.map_or(0, |time| time.as_second().unsigned_abs());
+        page.count(&[("task", task)], seconds);
+    }
+}

@@ -1,0 +1,217 @@
+//! The leader does what the BackupPlan asks for, one job at a time, and says in its status what has come of it.
+//!
+//! # One writer
+//!
+//! A backup relies on the chunks that it finds in the bucket, and pruning removes those that no root needs: the two must never overlap.
+//! So a leader says `writing` in the status first, and makes sure that it still leads before it writes a root and before it removes
+//! anything. Who finds `writing` there waits until the last request of his predecessor has ended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_backup::format::Root;
+use podium_backup::schedule::{self, Ending, Job, Next};
+use podium_backup::{Bucket, Key, Reader, Writer, surplus};
+use podium_node_common::http_client;
+use podium_store::{Standing, StoreHandle, View};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::backup_plan::BackupPlan;
+use podium_types::{ObjectKey, Step, namespace};
+use podium_uplink::follow::Follower;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::{Backups, key, object, plan_key, plan_of, told};
+
+/// The clock may be set while a time is waited for.
+const LOOK: Duration = Duration::from_secs(300);
+/// After the store has not answered.
+const AGAIN: Duration = Duration::from_secs(5);
+/// Objects that are removed at once, on one confirmation.
+const REMOVED_AT_ONCE: usize = 16;
+
+impl Backups {
+    /// Keeps to the plan whenever this member leads.
+    pub async fn run(self: Arc<Self>) {
+        self.tidy().await;
+        loop {
+            let standing = self.store.standing();
+            tokio::select! {
+                () = self.lead(standing), if standing.leads => {}
+                _ = self.store.standing_other_than(standing) => {}
+            }
+            if standing.leads {
+                self.tidy().await;
+            }
+        }
+    }
+
+    async fn lead(&self, standing: Standing) {
+        let mut follower = Follower::new(self.store.clone(), plan_key().storage_key());
+        follower.next().await;
+        self.tidy().await;
+        loop {
+            let pause = self.step(standing).await.unwrap_or_else(|error| {
+                tracing::warn!("the BackupPlan waits: {error:#}");
+                Some(AGAIN)
+            });
+            tokio::select! {
+                _ = follower.next() => {}
+                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+            }
+        }
+    }
+
+    /// Does a job if one is due. Gives how long there is nothing to do, unless the plan changes.
+    async fn step(&self, standing: Standing) -> anyhow::Result<Option<Duration>> {
+        if plan_of(&self.store.local()).is_none() {
+            return Ok(None);
+        }
+        let Some(plan) = plan_of(&self.confirm(standing).await?) else { return Ok(None) };
+        let now = self.pipeline.now().wall;
+        let job = match schedule::next(&plan, now) {
+            Next::Do(job) => job,
+            Next::Wait(until) => {
+                return Ok(until.map(|until| until.duration_since(now).unsigned_abs().min(LOOK)));
+            }
+        };
+        let mut latest = None;
+        let ended = match job {
+            Job::Backup => {
+                if plan.status.writing {
+                    sleep(Bucket::REQUEST_LIMIT.saturating_mul(2)).await;
+                }
+                self.say(&plan, json!({"writing": true}), standing).await?;
+                self.back_up(&plan, standing, &mut latest).await
+            }
+            Job::Rehearsal => self.rehearse(&plan).await,
+            Job::Workers => self.supply_workers().await,
+        };
+        let ending = ended.unwrap_or_else(|error| Ending::Failed(format!("{error:#}")));
+        tracing::info!(?job, ?ending, "the BackupPlan was followed");
+        let mut status = schedule::after(&plan, job, &ending, self.pipeline.now().wall);
+        status.latest = latest.unwrap_or(status.latest);
+        status.writing &= job != Job::Backup;
+        self.say(&plan, json!(status), standing).await?;
+        Ok(Some(Duration::ZERO))
+    }
+
+    /// The state, if this member still leads the term.
+    async fn confirm(&self, standing: Standing) -> anyhow::Result<View> {
+        let view = self.store.read().await?;
+        ensure!(self.store.standing() == standing, "another machine leads");
+        Ok(view)
+    }
+
+    async fn say(
+        &self,
+        plan: &BackupPlan,
+        status: Value,
+        standing: Standing,
+    ) -> anyhow::Result<()> {
+        self.confirm(standing).await?;
+        let patch = json!({"metadata": {"uid": plan.metadata.uid}, "status": status});
+        let step = Step::Patch { key: plan_key(), subresource: Some("status"), patch };
+        self.call(step).await.map(drop).map_err(told)
+    }
+
+    async fn back_up(
+        &self,
+        plan: &BackupPlan,
+        standing: Standing,
+        latest: &mut Option<String>,
+    ) -> anyhow::Result<Ending> {
+        let (key, bucket) = self.bucket(plan)?;
+        let (reader, mut writer) =
+            (Reader { key: &key, shelf: &bucket }, Writer::new(&key, &bucket));
+        // What a rehearsal could not read would be a part of all backups to come.
+        let rehearsal = &plan.status.rehearsal;
+        let is_doubted = rehearsal.has_failed() && rehearsal.tried >= plan.status.backup.succeeded;
+        if !is_doubted {
+            writer.build_on(&bucket).await?;
+        }
+        let mut root = self.take(&mut writer, self.confirm(standing).await?).await?;
+        if !root.failed.is_empty() {
+            writer.build_on(&bucket).await?;
+            writer.carry_over(reader, &mut root).await?;
+        }
+        self.confirm(standing).await?;
+        writer.finish(&root).await?;
+        *latest = Some(root.name());
+        let words = summary(&root, writer.sent_bytes());
+        Ok(
+            match (
+                self.prune(reader, &bucket, (&root.name(), plan.spec.keep), standing).await,
+                root.failed.is_empty(),
+            ) {
+                (Ok(()), true) => Ending::Done(words),
+                (Ok(()), false) => Ending::Partly(words),
+                (Err(error), _) => Ending::Partly(format!("old backups stay: {error:#}; {words}")),
+            },
+        )
+    }
+
+    async fn prune(
+        &self,
+        reader: Reader<'_>,
+        bucket: &Bucket,
+        (own, keep): (&str, usize),
+        standing: Standing,
+    ) -> anyhow::Result<()> {
+        for names in surplus(reader, own, keep).await? {
+            for some in names.chunks(REMOVED_AT_ONCE) {
+                self.confirm(standing).await?;
+                let removals: Vec<_> = some.iter().map(|name| bucket.delete(name)).collect();
+                futures::future::join_all(removals).await.into_iter().collect::<Result<(), _>>()?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn rehearse(&self, plan: &BackupPlan) -> anyhow::Result<Ending> {
+        let (key, bucket) = self.bucket(plan)?;
+        let reader = Reader { key: &key, shelf: &bucket };
+        // By its name: a bucket that has lost the latest must not get away with an older one.
+        let name = Some(plan.status.latest.as_str()).filter(|name| !name.is_empty());
+        let root = reader.root(name).await?;
+        let read = reader.rehearse(&root).await.with_context(|| root.name())?;
+        let (name, volumes, mebibytes) = (root.name(), root.volumes.len(), read.bytes >> 20);
+        Ok(Ending::Done(format!(
+            "{name} can be restored: {} records, and {mebibytes} MiB of {volumes} volumes",
+            read.records
+        )))
+    }
+
+    fn bucket(&self, plan: &BackupPlan) -> anyhow::Result<(Key, Bucket)> {
+        let (view, at) = (self.store.local(), plan.spec.s3.as_ref().context("there is no bucket")?);
+        let (key, name) = (key(&view)?, &at.secret_name);
+        let secret = ObjectKey::new(resources::SECRETS, namespace::SYSTEM, name.clone());
+        let secret: Value = object(&view, &secret).unwrap_or_default();
+        let field = |field: &str| {
+            let bytes = secret["data"][field].as_str().and_then(|it| STANDARD.decode(it).ok());
+            let text = bytes.map(|it| String::from_utf8_lossy(it.trim_ascii()).into_owned());
+            text.with_context(|| format!("kube-system has no Secret {name} with {field}"))
+        };
+        let access = (field("AWS_ACCESS_KEY_ID")?, field("AWS_SECRET_ACCESS_KEY")?);
+        let trust =
+            http_client::trust(self.authorities.as_deref()).and(STANDARD.decode(&at.ca_bundle)?);
+        let client = http_client::client(trust)?;
+        let bucket = Bucket::new(client, at, access, &key)?;
+        Ok((key, bucket))
+    }
+}
+
+fn summary(root: &Root, sent_bytes: u64) -> String {
+    let (name, volumes, kibibytes) = (root.name(), root.volumes.len(), sent_bytes >> 10);
+    let has =
+        format!("{name} has {} records and {volumes} volumes, for {kibibytes} KiB", root.records);
+    match root.failed.first() {
+        None => has,
+        Some((_, why)) => {
+            format!("{} volumes could not be read, such as that of {why}; {has}", root.failed.len())
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! A restore, as the cluster does it that is given up for the backup. The command line reads and decides; this checks, and writes.
+//!
+//! ```text
+//!   (no mark) ──► Clearing ──► Filling ──► Done          the mark is one key of the store, and guards every step
+//! ```
+//!
+//! Each step may be repeated, and asked of any voter. Until it is done no controller runs: it would take half a cluster for the truth,
+//! and collect the other half as garbage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use futures::StreamExt as _;
+use podium_api::auth::administrators::{self, Administrators};
+use podium_api::machines::ImageBody;
+use podium_api::seams::{Ids as _, SystemIds};
+use podium_backup::format::Records;
+use podium_backup::restore::{Belongs, belongs, shows_use};
+use podium_backup::wire::{Answer, Ask, Beginning, Delivery, Phase, Restoring};
+use podium_store::{
+    Guard, OPERATION_LIMIT, Operation, Outcome, Revision, StoreHandle, Transaction, TransactionId,
+    View,
+};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::backup_plan::RESTORE_KEY;
+use podium_uplink::follow::Follower;
+use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
+
+use super::{Backups, all, hear};
+
+/// For a machine to put a volume on its disk, when the last of it has come.
+const SYNCING: Duration = Duration::from_secs(1800);
+
+/// Does `work` whenever no restore is under way, and begins it anew after one.
+pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: impl Fn() -> Work) {
+    let mut follower = Follower::new(Arc::clone(&store), RESTORE_KEY.to_owned());
+    follower.next().await;
+    loop {
+        let is_restoring = mark(&store.local()).is_some_and(|(it, _)| it.phase != Phase::Done);
+        // In this order, so that the work never sees what has come behind the mark.
+        tokio::select! {
+            biased;
+            _ = follower.next() => {}
+            _ = work(), if !is_restoring => return,
+        }
+    }
+}
+
+/// How far a restore is, and the guard that it is still so.
+pub(super) fn mark(view: &View) -> Option<(Restoring, Guard)> {
+    let record = view.get(RESTORE_KEY)?;
+    let guard = Guard::At(record.key.clone(), record.mod_revision);
+    Some((serde_json::from_slice(&record.value).ok()?, guard))
+}
+
+impl Backups {
+    /// Gives the cluster up, unless that has been done for this backup.
+    pub(super) async fn begin(&self, beginning: Beginning) -> anyhow::Result<Restoring> {
+        let _alone = self.beginning.lock().await;
+        loop {
+            let view = self.store.read().await?;
+            let Some((restoring, guard)) = mark(&view) else {
+                self.check(&view, &beginning)?;
+                let (backup, places) = (beginning.backup.clone(), beginning.places.clone());
+                let first = put(&Restoring { backup, places, phase: Phase::Clearing })?;
+                self.write(Guard::Absent(RESTORE_KEY.into()), vec![first]).await?;
+                continue;
+            };
+            let other = &restoring.backup;
+            ensure!(
+                *other == beginning.backup,
+                "the cluster is in use: it was given up for the backup {other}. Reset its machines, or take blank ones"
+            );
+            if restoring.phase != Phase::Clearing {
+                return Ok(restoring);
+            }
+            let own = view.range("").filter(|record| belongs(&record.key) == Belongs::Objects);
+            let removal = |key: &Arc<str>| Operation::Delete { key: Arc::clone(key) };
+            let mut operations: Vec<_> =
+                own.take(OPERATION_LIMIT).map(|it| removal(&it.key)).collect();
+            if operations.is_empty() {
+                self.store
+                    .leap(Revision(beginning.revision), TransactionId(SystemIds.random()))
+                    .await?;
+                operations.push(put(&Restoring { phase: Phase::Filling, ..restoring })?);
+            }
+            self.write(guard, operations).await?;
+        }
+    }
+
+    fn check(&self, view: &View, beginning: &Beginning) -> anyhow::Result<()> {
+        if let Some(record) = view.range("/registry/").find(|record| shows_use(&record.key)) {
+            let object = record.key.trim_start_matches("/registry/");
+            bail!(
+                "the cluster is in use: it has {object}. A backup is restored onto blank machines, without cluster.manifests"
+            );
+        }
+        for (field, wanted) in &beginning.settings {
+            let found = self.settings.get(field).map_or("nothing", String::as_str);
+            ensure!(
+                found == wanted,
+                "the backup needs {field}: {wanted}, and these machines have {found}"
+            );
+        }
+        let machines: Vec<Value> = all(view, &resources::MACHINES);
+        let mut versions = machines.iter().filter_map(|it| it["status"]["version"].as_str());
+        let first = versions.next();
+        ensure!(
+            versions.all(|it| Some(it) == first),
+            "the machines run different versions of Podium"
+        );
+        let revoked = beginning.identity.iter().any(|(key, value)| {
+            key == administrators::KEY && Administrators::read(value).is_revoked(&self.admin)
+        });
+        ensure!(
+            !revoked,
+            "the backup has revoked the cluster.adminKey of these machines: give them another"
+        );
+        Ok(())
+    }
+
+    /// Passes a volume on to its machine, unless that has it.
+    pub(super) async fn deliver(
+        &self,
+        delivery: Delivery,
+        mut body: ImageBody,
+    ) -> anyhow::Result<()> {
+        let Delivery { backup, machine, file } = delivery;
+        filling(&self.store.read().await?, &backup)?;
+        let (mut session, answer) = self.ask(&machine, &Ask::Take(file)).await?;
+        if answer == Answer::Go {
+            while let Some(part) = body.next().await {
+                // Who takes no more says why.
+                if session.write_all(&part?).await.is_err() {
+                    break;
+                }
+            }
+            let _ = session.flush().await;
+            ensure!(
+                hear(&mut session, SYNCING).await? == Answer::Done,
+                "{machine} does not take it"
+            );
+        }
+        Ok(())
+    }
+
+    /// Writes some of the objects.
+    pub(super) async fn fill(&self, backup: &str, records: Records) -> anyhow::Result<()> {
+        let (_, guard) = filling(&self.store.read().await?, backup)?;
+        self.write(guard, puts(records, Belongs::Objects)?).await
+    }
+
+    /// Makes it the cluster of the backup.
+    pub(super) async fn end(&self, backup: &str, identity: Records) -> anyhow::Result<()> {
+        let view = self.store.read().await?;
+        let (restoring, guard) = filling(&view, backup)?;
+        let is_left =
+            |key: &str| belongs(key) == Belongs::Identity && identity.iter().all(|it| it.0 != key);
+        let left = view.range("/podium/").filter(|record| is_left(&record.key));
+        let mut operations: Vec<_> =
+            left.map(|it| Operation::Delete { key: it.key.clone() }).collect();
+        operations.extend(puts(identity, Belongs::Identity)?);
+        operations.push(put(&Restoring { phase: Phase::Done, ..restoring })?);
+        self.write(guard, operations).await?;
+        tracing::warn!(backup, "this is the cluster of a backup from now on");
+        Ok(())
+    }
+
+    pub(super) async fn write(
+        &self,
+        guard: Guard,
+        operations: Vec<Operation>,
+    ) -> anyhow::Result<()> {
+        let id = TransactionId(SystemIds.random());
+        match self.store.submit(Transaction { id, guards: vec![guard], operations }).await? {
+            Outcome::Committed { .. } => Ok(()),
+            Outcome::Refused { .. } => bail!("somebody else does the same just now"),
+        }
+    }
+}
+
+fn filling(view: &View, backup: &str) -> anyhow::Result<(Restoring, Guard)> {
+    let found = mark(view).filter(|(it, _)| it.backup == backup && it.phase == Phase::Filling);
+    found.with_context(|| format!("{backup} is not being restored"))
+}
+
+fn put(restoring: &Restoring) -> anyhow::Result<Operation> {
+    Ok(Operation::Put { key: RESTORE_KEY.into(), value: serde_json::to_vec(restoring)?.into() })
+}
+
+fn puts(records: Records, sort: Belongs) -> anyhow::Result<Vec<Operation>> {
+    if let Some((key, _)) = records.iter().find(|(key, _)| belongs(key) != sort) {
+        bail!("{key} is not among the {sort:?}: take the `podium` of the machines' version");
+    }
+    Ok(records.into_iter().map(|(key, value)| Operation::Put { key: key.into(), value }).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::FutureExt as _;
+    use podium_store::EphemeralStore;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn controllers_stand_still_during_a_restore_and_begin_anew_after_it() {
+        let (store, begun) = (Arc::new(EphemeralStore::default()), AtomicUsize::new(0));
+        let write = async |number, operation| {
+            let (id, operations) = (TransactionId(number), vec![operation]);
+            store
+                .submit(Transaction { id, guards: Vec::new(), operations })
+                .await
+                .expect("written");
+        };
+        write(9, Operation::Put { key: "/a".into(), value: "".into() }).await;
+        let work = || async {
+            begun.fetch_add(1, Ordering::Relaxed);
+            std::future::pending::<()>().await;
+        };
+        let mut gate = Box::pin(unless_restoring(store.clone(), work));
+        assert!(gate.as_mut().now_or_never().is_none());
+        for (number, phase, times) in
+            [(1, Phase::Clearing, 1), (2, Phase::Filling, 1), (3, Phase::Done, 2)]
+        {
+            let restoring = Restoring { backup: "b".into(), places: [].into(), phase };
+            write(number, put(&restoring).expect("JSON")).await;
+            assert!(gate.as_mut().now_or_never().is_none());
+            assert_eq!(begun.load(Ordering::Relaxed), times, "{phase:?}");
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! A worker's copy of the cluster's state, which it cannot read: the entries of an archive, a file for each, and the list of them.
+//!
+//! Only entries that have changed are written. The list is replaced when all that it names is on the disk, and what it does not name goes
+//! after that, so a power cut leaves the old copy or the new one.
+//!
+//! While there is a copy, it is given at a port of its own to who says its ticket: that needs no voter, and is for when there is none.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ffi::OsString;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use podium_backup::archive;
+use podium_backup::wire::{Answer, Copy, Digest, FRAME_BYTES};
+use podium_node_common::atomic_file;
+use podium_peer::frame;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+
+use super::PATIENCE;
+
+const LIST: &str = "list";
+/// Of more connections, the oldest that has not said the ticket is ended.
+const STRANGERS_MAX: usize = 16;
+/// For the ticket; and after an error of the listener, which mostly lacks descriptors.
+const SHORT: Duration = Duration::from_secs(5);
+
+/// See the module.
+pub struct Spare {
+    folder: PathBuf,
+    port: u16,
+    is_offered: AtomicBool,
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl Spare {
+    /// Offers the copy in this folder, if there is one.
+    pub fn open(folder: PathBuf, port: u16) -> Arc<Self> {
+        let (is_offered, changing) = (AtomicBool::new(false), tokio::sync::Mutex::default());
+        let spare = Arc::new(Self { folder, port, is_offered, changing });
+        if spare.folder.join(LIST).exists() {
+            spare.offer();
+        }
+        spare
+    }
+
+    /// Takes from a voter what it lacks of this copy.
+    pub(super) async fn keep(
+        self: &Arc<Self>,
+        session: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        copy: Copy,
+    ) -> anyhow::Result<()> {
+        let _alone = self.changing.lock().await;
+        let (copy, spare) = (Arc::new(copy), Arc::clone(self));
+        let looked_for = Arc::clone(&copy);
+        let wanted = spawn_blocking(move || spare.lacking(&looked_for)).await??;
+        frame::say(session, &Answer::Wanted(wanted.clone()), PATIENCE).await?;
+        for place in wanted {
+            let entry: Bytes = frame::hear(session, FRAME_BYTES, PATIENCE).await?;
+            let digest = copy.entries[place as usize];
+            let path = self.folder.join(digest.name());
+            ensure!(Digest::of(&entry) == digest, "an entry is not the one that was announced");
+            spawn_blocking(move || atomic_file::replace(&path, &entry)).await??;
+        }
+        let spare = Arc::clone(self);
+        spawn_blocking(move || spare.settle(&copy)).await??;
+        self.offer();
+        Ok(())
+    }
+
+    /// The places of the entries that are not here, or are damaged.
+    fn lacking(&self, copy: &Copy) -> io::Result<Vec<u32>> {
+        std::fs::create_dir_all(&self.folder)?;
+        let has = |digest: &Digest| {
+            std::fs::read(self.folder.join(digest.name()))
+                .is_ok_and(|it| Digest::of(&it) == *digest)
+        };
+        Ok((0..).zip(&copy.entries).filter(|(_, digest)| !has(digest)).map(|(at, _)| at).collect())
+    }
+
+    fn settle(&self, copy: &Copy) -> anyhow::Result<()> {
+        atomic_file::replace(&self.folder.join(LIST), &postcard::to_stdvec(copy)?)?;
+        let names = copy.entries.iter().map(Digest::name).chain([LIST.to_owned()]);
+        let staying: BTreeSet<OsString> = names.map(OsString::from).collect();
+        for entry in std::fs::read_dir(&self.folder)? {
+            let entry = entry?;
+            if !staying.contains(&entry.file_name()) {
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn offer(self: &Arc<Self>) {
+        if self.is_offered.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        match podium_peer::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.port))) {
+            Ok(listener) => drop(tokio::spawn(Arc::clone(self).listen(listener))),
+            Err(error) => {
+                self.is_offered.store(false, Ordering::Relaxed);
+                tracing::warn!(%error, port = self.port, "the copy of the state cannot be offered");
+            }
+        }
+    }
+
+    async fn listen(self: Arc<Self>, listener: TcpListener) {
+        let mut strangers = VecDeque::<JoinHandle<()>>::new();
+        loop {
+            let Ok((mut stream, remote)) = listener.accept().await else {
+                tokio::time::sleep(SHORT).await;
+                continue;
+            };
+            strangers.retain(|stranger| !stranger.is_finished());
+            if strangers.len() >= STRANGERS_MAX
+                && let Some(oldest) = strangers.pop_front()
+            {
+                oldest.abort();
+            }
+            let spare = Arc::clone(&self);
+            strangers.push_back(tokio::spawn(async move {
+                let Ok(copy) = spare.admit(&mut stream).await else { return };
+                tracing::info!(%remote, "the copy of the state is fetched");
+                // It is no stranger any more. If it is cut short, what it has got has no end.
+                tokio::spawn(async move { drop(spare.give(&mut stream, copy).await) });
+            }));
+        }
+    }
+
+    async fn admit(&self, stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<Copy> {
+        let mut ticket = [0; 32];
+        timeout(SHORT, stream.read_exact(&mut ticket)).await??;
+        let copy: Copy = postcard::from_bytes(&tokio::fs::read(self.folder.join(LIST)).await?)?;
+        (Digest::of(&ticket) == copy.ticket).then_some(copy).context("another ticket")
+    }
+
+    async fn give(&self, stream: &mut (impl AsyncWrite + Unpin), copy: Copy) -> io::Result<()> {
+        stream.write_all(archive::BEGINNING).await?;
+        for digest in copy.entries {
+            let entry = tokio::fs::read(self.folder.join(digest.name())).await?;
+            timeout(PATIENCE, stream.write_all(&entry)).await??;
+        }
+        timeout(PATIENCE, stream.write_all(&archive::end(""))).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICKET: [u8; 32] = [7; 32];
+
+    /// Gives the places of those that were sent.
+    async fn hand_over(spare: &Arc<Spare>, entries: &[&'static [u8]], sends: usize) -> Vec<u32> {
+        let digests = entries.iter().map(|it| Digest::of(it)).collect();
+        let copy = Copy { ticket: Digest::of(&TICKET), entries: digests };
+        let (mut own, mut other) = tokio::io::duplex(1024);
+        let voter = async move {
+            let answer = frame::hear(&mut other, FRAME_BYTES, PATIENCE).await.expect("an answer");
+            let Answer::Wanted(wanted) = answer else { panic!("{answer:?}") };
+            for place in wanted.iter().take(sends) {
+                let entry = Bytes::from_static(entries[*place as usize]);
+                frame::say(&mut other, &entry, PATIENCE).await.expect("sent");
+            }
+            wanted
+        };
+        let (kept, wanted) = tokio::join!(spare.keep(&mut own, copy), voter);
+        assert_eq!(kept.is_ok(), wanted.len() <= sends);
+        wanted
+    }
+
+    async fn fetch(spare: &Spare, mut ticket: &[u8]) -> Option<Vec<u8>> {
+        let (copy, mut given) = (spare.admit(&mut ticket).await.ok()?, Vec::new());
+        spare.give(&mut given, copy).await.expect("given");
+        Some(given[archive::BEGINNING.len()..given.len() - archive::end("").len()].to_vec())
+    }
+
+    #[tokio::test]
+    async fn a_worker_writes_what_has_changed_and_gives_a_whole_copy_for_the_ticket_alone() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let spare = Spare::open(folder.path().join("spare"), 0);
+        assert_eq!(hand_over(&spare, &[b"a", b"b"], 9).await, [0, 1]);
+        assert_eq!(hand_over(&spare, &[b"a", b"c", b"d"], 1).await, [1, 2]);
+        assert_eq!(fetch(&spare, &TICKET).await.as_deref(), Some(&b"ab"[..]), "cut short");
+        std::fs::write(spare.folder.join(Digest::of(b"a").name()), "rotten").expect("written");
+        assert_eq!(hand_over(&spare, &[b"a", b"c", b"d"], 9).await, [0, 2]);
+        assert_eq!(fetch(&spare, &TICKET).await.as_deref(), Some(&b"acd"[..]));
+        assert_eq!(std::fs::read_dir(&spare.folder).expect("a folder").count(), 4);
+        assert_eq!(fetch(&spare, &[8; 32]).await, None);
+    }
+}

@@ -1,0 +1,158 @@
+//! A worker's addresses are proven: a voter calls each, and notes those at which the worker's key answers.
+//!
+//! Pods' packets to a node's address are not masqueraded, and what comes from it through the tunnel is let in. So only what is noted counts
+//! for that (`Machine::has_proven`). The address that a machine joins from is noted when it joins. Every voter calls, as each may reach
+//! others; nothing is called or written while all is proven.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use podium_api::client::{Refusal, SharedClient};
+use podium_peer::Peers;
+use podium_store::StoreHandle;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
+use podium_types::time::InstantExt as _;
+use podium_types::{Machine, ObjectKey, Step, object};
+use podium_uplink::directory;
+use podium_uplink::follow::{self, Follower};
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Until an address that has not answered is called again; doubled each time. And between rounds, whatever workers write.
+const WAIT_LEAST: Duration = Duration::from_millis(500);
+/// One behind NAT never answers.
+const WAIT_MOST: Duration = Duration::from_secs(300);
+/// Machines that are called at a time.
+const MACHINES_MAX: usize = 16;
+/// Addresses of one that are called: a voter is nobody's scanner.
+const ADDRESSES_MAX: usize = 8;
+
+/// What a machine says, and has not proven.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Claim {
+    key: Vec<u8>,
+    addresses: Vec<IpAddr>,
+    /// Who was off is called as soon as it is back.
+    boot: Option<String>,
+}
+
+/// A claim, and when it is looked at next.
+struct Open {
+    claim: Claim,
+    due: Instant,
+    wait: Duration,
+}
+
+/// Goes on for as long as the node runs.
+pub async fn prove(state: Arc<dyn StoreHandle>, client: SharedClient, peers: Arc<Peers>) {
+    let mut machines = Follower::new(state, ObjectKey::prefix(&resources::MACHINES, None));
+    let mut open: BTreeMap<follow::Id, Open> = BTreeMap::new();
+    loop {
+        let due = open.values().map(|it| it.due).min();
+        let news = tokio::select! {
+            news = machines.next() => news,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                round(&mut open, &client, &peers).await;
+                continue;
+            }
+        };
+        for (id, machine) in follow::with_gone::<Machine>(&news, open.keys()) {
+            match machine.as_ref().and_then(claim) {
+                Some(claim) if open.get(&id).is_some_and(|it| it.claim == claim) => {}
+                Some(claim) => {
+                    open.insert(id, Open { claim, due: Instant::now(), wait: WAIT_LEAST });
+                }
+                None => drop(open.remove(&id)),
+            }
+        }
+    }
+}
+
+/// Calls those that have been due the longest.
+async fn round(open: &mut BTreeMap<follow::Id, Open>, client: &SharedClient, peers: &Peers) {
+    let now = Instant::now();
+    let mut due: Vec<_> = open.iter_mut().filter(|(_, it)| it.due <= now).collect();
+    due.sort_by_key(|(_, it)| it.due);
+    let looks = due.into_iter().take(MACHINES_MAX).map(async |((_, name), it)| {
+        let calls =
+            it.claim.addresses.iter().map(async |address| {
+                peers.is_at(&it.claim.key, *address).await.then_some(*address)
+            });
+        let met = join_all(calls).await.into_iter().flatten().collect();
+        if let Err(refusal) = note(client, name, &it.claim.key, &met).await {
+            tracing::debug!(machine = %name, %refusal, "what is proven is not noted yet");
+        }
+        (it.due, it.wait) =
+            (Instant::now().saturating_add(it.wait), WAIT_MOST.min(it.wait.saturating_mul(2)));
+    });
+    join_all(looks).await;
+    sleep(WAIT_LEAST).await;
+}
+
+async fn note(
+    client: &SharedClient,
+    name: &str,
+    key: &[u8],
+    met: &BTreeSet<IpAddr>,
+) -> Result<(), Refusal> {
+    let path = ObjectKey::new(resources::MACHINES, "", name);
+    let Some(mut object) = client.get(&path).await? else { return Ok(()) };
+    let machine = podium_types::from_value::<Machine>(&object).ok();
+    let same = machine.filter(|machine| directory::entry(machine).key == key);
+    let Some(proven) = same.and_then(|machine| proven(&machine, met)) else { return Ok(()) };
+    object::set_annotation(&mut object, PROVEN_ADDRESSES, Some(&proven));
+    client.call(Step::Update { key: path, subresource: None, object }).await.map(drop)
+}
+
+fn claim(machine: &Machine) -> Option<Claim> {
+    let (key, proven) = (directory::entry(machine).key, machine.proven_addresses());
+    let (claimed, proven) = (machine.claimed_addresses(), proven.unwrap_or_default());
+    let addresses: Vec<IpAddr> = claimed.difference(&proven).copied().take(ADDRESSES_MAX).collect();
+    let boot = machine.status.as_ref().and_then(|status| status.boot_id.clone());
+    let is_open = !machine.votes() && !key.is_empty() && !addresses.is_empty();
+    is_open.then_some(Claim { key, addresses, boot })
+}
+
+/// What is to be noted of a machine that was met at these addresses, if anything. What it has given up is proven no more.
+fn proven(machine: &Machine, met: &BTreeSet<IpAddr>) -> Option<String> {
+    let before = machine.proven_addresses();
+    if before.as_ref().is_some_and(|before| met.is_subset(before)) {
+        return None;
+    }
+    let (before, claimed) = (before.unwrap_or_default(), machine.claimed_addresses());
+    let kept = before.union(met).filter(|address| claimed.contains(address));
+    Some(kept.map(IpAddr::to_string).collect::<Vec<_>>().join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn worker(annotations: &Value) -> Machine {
+        let machine = json!({
+            "metadata": {"name": "n4", "annotations": annotations},
+            "spec": {"identityKey": "CQ==", "endpoint": "10.0.0.4:51820"},
+            "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.9"}]},
+        });
+        podium_types::from_value(&machine).expect("a machine")
+    }
+
+    #[test]
+    fn only_addresses_at_which_a_worker_was_met_are_noted() {
+        let (own, foreign) = (IpAddr::from([10, 0, 0, 4]), IpAddr::from([192, 0, 2, 9]));
+        let (older, nowhere) = (worker(&json!({})), BTreeSet::new());
+        assert_eq!(claim(&older).expect("nothing is proven").addresses, [own, foreign]);
+        assert_eq!(proven(&older, &nowhere).as_deref(), Some(""), "it is believed no longer");
+        let moved = worker(&json!({PROVEN_ADDRESSES: "10.0.0.3"}));
+        assert_eq!(proven(&moved, &[own].into()).as_deref(), Some("10.0.0.4"));
+        let settled = worker(&json!({PROVEN_ADDRESSES: "10.0.0.4"}));
+        assert_eq!(claim(&settled).expect("one is not its own").addresses, [foreign]);
+        assert_eq!(proven(&settled, &nowhere), None);
+        assert_eq!(claim(&worker(&json!({PROVEN_ADDRESSES: "10.0.0.4, 192.0.2.9"}))), None);
+    }
+}

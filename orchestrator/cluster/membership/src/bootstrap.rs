@@ -1,0 +1,387 @@
+//! The surroundings of `podium_bootstrap` on a node, and what a member does beside it.
+//!
+//! [`Formation`] answers the other machines. After the store is made it pins the members' keys for the transport, and tells who is
+//! missing when there is no leader: the console, and the API's clients ([`Leaders`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use podium_api::seams::{Clock as _, Leaders, Silence, SystemClock};
+use podium_bootstrap::{
+    self, ClusterId, Fingerprint, FormError, FormationConfig, Greetings, Hello, Hellos, Host,
+    Joined, MachineIdentity, MemberList, MemberSet, OtherMachines, Place, Quorum, Standing,
+};
+use podium_peer::{Applicant, Peers, Pinned, Protocol, Services, Session};
+use podium_store::{
+    Member, MemberId, Message, Status, Store, StoreError, StoreHandle as _, TokioRuntime,
+};
+use podium_uplink::directory;
+use podium_uplink::voters::{self, Voters};
+use tokio::sync::watch;
+
+/// How long a read tries although nobody was heard to lead: an election that has just ended is not known here yet.
+const GRACE: Duration = Duration::from_millis(500);
+
+/// What other nodes may ask of this one, besides the store; see `podium_peer::Services`.
+pub trait NodeSessions: Send + Sync {
+    /// Whether this key is that of a node of the cluster.
+    fn knows(&self, key: &[u8]) -> bool;
+
+    /// Serves a session of such a node; returns when it is over.
+    fn serve(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()>;
+}
+
+/// Takes machines into the cluster.
+pub trait JoinHandler: Send + Sync {
+    /// Takes in this machine, whose key was proven; the error says why it does not.
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>>;
+}
+
+/// What a node stands on.
+pub(crate) struct NodeGround {
+    begun: Instant,
+    store: Arc<Store<TokioRuntime>>,
+}
+
+impl NodeGround {
+    pub(crate) fn new(store: Arc<Store<TokioRuntime>>) -> Self {
+        Self { begun: Instant::now(), store }
+    }
+}
+
+impl Host for NodeGround {
+    fn now(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(span))
+    }
+
+    fn fresh(&self) -> io::Result<ClusterId> {
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes)?;
+        Ok(ClusterId(u128::from_le_bytes(bytes)))
+    }
+
+    fn initialise<'a>(&'a self, set: &'a MemberSet) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(self.store.initialise(podium_bootstrap::members(set)))
+    }
+}
+
+/// What the peers hear.
+struct Heard(watch::Receiver<Hellos>);
+
+impl Greetings for Heard {
+    fn heard(&self) -> Hellos {
+        self.0.borrow().clone()
+    }
+
+    fn news(&self) -> BoxFuture<'static, ()> {
+        let mut heard = self.0.clone();
+        heard.mark_unchanged();
+        Box::pin(async move {
+            if heard.changed().await.is_err() {
+                // The peers are gone: there is no news any more.
+                std::future::pending::<()>().await;
+            }
+        })
+    }
+}
+
+/// The other machines, and the console.
+pub struct Others {
+    pub peers: Arc<Peers>,
+    /// One line on what is not well; none when all is.
+    pub trouble: watch::Sender<Option<String>>,
+}
+
+impl OtherMachines for Others {
+    fn say(&self, hello: Hello) {
+        self.peers.say(hello);
+    }
+
+    fn propose(&self, to: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.peers.propose(to, set))
+    }
+
+    fn join(&self, to: Fingerprint, me: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>> {
+        Box::pin(self.peers.join(to, me))
+    }
+
+    fn complaint(&self) -> Option<String> {
+        self.peers.complaint()
+    }
+
+    fn tell(&self, line: Option<String>) {
+        self.trouble.send_if_modified(|known| {
+            let news = *known != line;
+            if news {
+                if let Some(line) = &line {
+                    tracing::info!("{line}");
+                }
+                *known = line;
+            }
+            news
+        });
+    }
+}
+
+/// See the module.
+pub struct Formation {
+    former: podium_bootstrap::Formation,
+    store: Arc<Store<TokioRuntime>>,
+    /// The store of a worker that takes a seat.
+    pub learner: OnceLock<Arc<Store<TokioRuntime>>>,
+    /// Whom to trust; a member keeps it as its store's membership is.
+    voters: Voters,
+    /// Who belongs to the store, for those who ask a member.
+    members: watch::Sender<MemberList>,
+    /// On a machine without a replica: the latest term of the store that it was told of.
+    pub told_term: AtomicU64,
+    /// That nobody leads, if nobody does.
+    silence: watch::Sender<Option<Silence>>,
+    /// Gives join_handler, once this machine is a member.
+    pub join_handler: OnceLock<Arc<dyn JoinHandler>>,
+    /// Sessions of other nodes, once there is somebody to serve them.
+    pub sessions: OnceLock<Arc<dyn NodeSessions>>,
+}
+
+impl Formation {
+    pub fn new(
+        founding: FormationConfig,
+        store: Arc<Store<TokioRuntime>>,
+        voters: Voters,
+    ) -> Arc<Self> {
+        let former = podium_bootstrap::Formation::new(founding);
+        let (join_handler, sessions) = (OnceLock::new(), OnceLock::new());
+        Arc::new(Self {
+            former,
+            store,
+            learner: OnceLock::new(),
+            voters,
+            members: watch::Sender::default(),
+            told_term: AtomicU64::new(0),
+            silence: watch::Sender::default(),
+            join_handler,
+            sessions,
+        })
+    }
+
+    /// Who belongs to the store, as this member has it, and every change.
+    pub fn members(&self) -> watch::Receiver<MemberList> {
+        self.members.subscribe()
+    }
+
+    /// That nobody leads the store, if nobody does.
+    pub fn silence(&self) -> Option<Silence> {
+        self.silence.borrow().clone()
+    }
+
+    /// What this machine says before it has heard anybody.
+    pub(crate) fn first_hello(&self) -> Hello {
+        self.former.first_hello()
+    }
+
+    /// Forms the cluster with others or joins theirs, if this machine is in none; returns how it stands then: as a member or a
+    /// worker.
+    pub async fn form(&self, others: &Others) -> Result<Standing, FormError> {
+        self.former.listen(Arc::new(Heard(others.peers.heard())));
+        self.former.form(others).await
+    }
+
+    /// Says hello as a worker; never returns.
+    pub(crate) async fn greet(self: Arc<Self>, others: Others) -> ! {
+        self.former.greet(&others).await
+    }
+
+    /// Learns from the store who belongs to it.
+    pub fn count(&self) {
+        let (at, membership) = self.store.settled_members();
+        let at = Place::from(at);
+        self.members.send_if_modified(|known| {
+            let news = known.at != at || known.members.is_empty();
+            if news {
+                *known = MemberList::new(at, &membership);
+            }
+            news
+        });
+    }
+
+    /// Pins the members for the transport. Damage may have cost the store the knowledge of who they are; then it is mended by
+    /// the `first`.
+    pub fn pin(&self, others: &Others, cluster: ClusterId, first: &[Member]) {
+        let members = self.store.status().membership.members;
+        let pins = match members.is_empty() {
+            true => pinned(cluster, first.iter()),
+            false => pinned(cluster, members.values()),
+        };
+        others.peers.pin(pins);
+    }
+
+    /// Says hello as a member, pins the members, and tells what keeps the cluster from serving; never returns.
+    pub async fn keep(self: Arc<Self>, others: Others, cluster: ClusterId, first: &[Member]) -> ! {
+        let FormationConfig { ground, patience, .. } = self.former.founding();
+        let mut led = ground.now();
+        loop {
+            let news = self.former.news();
+            let status = self.store.status();
+            self.pin(&others, cluster, first);
+            self.voters.are(voters::pinned(&status.membership));
+            self.count();
+            let now = ground.now();
+            if self.is_led(&status, now) {
+                led = now;
+            }
+            match self.former.look().await {
+                Ok(look) => {
+                    let seen = look.hello.sees.clone();
+                    others.say(look.hello);
+                    let silent = now.saturating_sub(led) > *patience;
+                    let voters = status.membership.members.values();
+                    let members = voters.filter(|it| status.membership.is_voter(it.id));
+                    let lost = silent.then(|| self.missing(cluster, members, &seen));
+                    self.note_silence(lost.as_ref(), now.saturating_sub(led));
+                    others.tell(lost.or(look.conflict));
+                }
+                Err(error) => tracing::error!("{:#}", anyhow::Error::new(error)),
+            }
+            self.former.pause(news).await;
+        }
+    }
+
+    /// `why` nobody leads, and for how long.
+    fn note_silence(&self, why: Option<&String>, length: Duration) {
+        let now = SystemClock::default().now().wall;
+        let began = now.checked_sub(length).unwrap_or(now);
+        self.silence.send_if_modified(|known| {
+            let since = known.as_ref().map_or(began, |known| known.since);
+            let silence = why.map(|why| Silence { since, why: why.clone() });
+            let news = *known != silence;
+            *known = silence;
+            news
+        });
+    }
+
+    /// Whether there is a leader that can lead. One that has lost its quorum goes on calling itself the leader, and followers
+    /// that cannot elect another remember the last.
+    fn is_led(&self, status: &Status, now: Duration) -> bool {
+        let heard = self.former.heard();
+        let patience = self.former.founding().patience;
+        let is_heard = |member: &Member| {
+            member.id == status.member
+                || heard
+                    .get(&Fingerprint::of(&member.public_key))
+                    .is_some_and(|heard| now.saturating_sub(heard.at) <= patience)
+        };
+        let members = &status.membership.members;
+        let is_voter = |member: &&Member| status.membership.is_voter(member.id);
+        let voters: Vec<_> = members.values().filter(is_voter).collect();
+        let count = voters.iter().filter(|voter| is_heard(voter)).count();
+        let leader = status.leader.and_then(|leader| members.get(&leader));
+        leader.is_some_and(is_heard) && count * 2 > voters.len()
+    }
+
+    /// What members are called, by the names of their keys.
+    pub fn names<'a>(
+        &self,
+        members: impl Iterator<Item = &'a Member>,
+    ) -> BTreeMap<Fingerprint, String> {
+        let heard = self.former.heard();
+        // Whoever has not been heard since this machine's boot is known by the objects of the cluster.
+        let known = directory::names(&self.store.local());
+        let name = |member: &Member| {
+            let key = Fingerprint::of(&member.public_key);
+            let name = heard.get(&key).map(|heard| &heard.hello.machine.name);
+            let name = name.or_else(|| known.get(&member.public_key)).cloned();
+            (key, name.unwrap_or_else(|| format!("key {key}")))
+        };
+        members.map(name).collect()
+    }
+
+    fn missing<'a>(
+        &self,
+        cluster: ClusterId,
+        members: impl Iterator<Item = &'a Member>,
+        seen: &BTreeMap<Fingerprint, String>,
+    ) -> String {
+        let voters = self.names(members);
+        let me = self.former.founding().me.fingerprint();
+        let seen = seen.keys().copied().collect();
+        podium_bootstrap::quorum(&Quorum { cluster, me, voters: &voters, seen: &seen })
+    }
+}
+
+/// The members for the transport.
+fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> Pinned {
+    let keys = members.map(|member| (member.id, member.public_key.clone())).collect();
+    Pinned { cluster: Some(cluster), keys }
+}
+
+impl Leaders for Formation {
+    fn silent(&self) -> BoxFuture<'_, Silence> {
+        let mut silence = self.silence.subscribe();
+        Box::pin(async move {
+            loop {
+                if silence.wait_for(Option::is_some).await.is_err() {
+                    return std::future::pending().await;
+                }
+                // What is known may be over.
+                tokio::time::sleep(GRACE).await;
+                if let Some(silence) = &*silence.borrow_and_update() {
+                    return silence.clone();
+                }
+            }
+        })
+    }
+}
+
+impl Services for Formation {
+    fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.former.consider(from, set))
+    }
+
+    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.former.narrow(only))
+    }
+
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+        Box::pin(async move {
+            match self.join_handler.get() {
+                Some(join_handler) => join_handler.join(applicant).await,
+                None => Err("this machine gives no places; ask a voter".to_owned()),
+            }
+        })
+    }
+
+    fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {
+        let store = self.learner.get().unwrap_or(&self.store);
+        Box::pin(async move { Some(store.serve(from, message).await) })
+    }
+
+    fn turn_away(&self, message: Message) -> Message {
+        let told = self.told_term.load(Ordering::Relaxed);
+        message.turn_away(told.max(self.store.standing().term))
+    }
+
+    fn knows(&self, key: &[u8]) -> bool {
+        // Voters have to meet before there is a state to tell who else belongs.
+        self.voters.has(key) || self.sessions.get().is_some_and(|sessions| sessions.knows(key))
+    }
+
+    fn votes(&self, key: Fingerprint) -> bool {
+        self.voters.keys().iter().any(|voter| Fingerprint::of(voter) == key)
+    }
+
+    fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(sessions) = self.sessions.get() {
+                sessions.serve(protocol, session).await;
+            }
+        })
+    }
+}

@@ -1,0 +1,19 @@
+//! The fsync latency of the store's log, for `etcd_disk_wal_fsync_duration_seconds`.
+
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::Duration;
+
+use podium_telemetry::Histogram;
+
+/// The store is opened before all else, and a process has one.
+static SYNCS: LazyLock<Mutex<Histogram>> = LazyLock::new(Mutex::default);
+
+/// The store's disk took so long for a sync.
+pub(crate) fn note_sync(time: Duration) {
+    SYNCS.lock().unwrap_or_else(PoisonError::into_inner).note(time, 1);
+}
+
+/// All syncs since the process started.
+pub fn histogram() -> Histogram {
+    *SYNCS.lock().unwrap_or_else(PoisonError::into_inner)
+}

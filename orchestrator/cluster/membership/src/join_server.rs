@@ -1,0 +1,71 @@
+//! A voter takes machines into the cluster: gives each its place, and tells it what it needs to know.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use podium_api::Pipeline;
+use podium_api::client::Enrolment;
+use podium_api::client::{SharedClient, Voter};
+use podium_api::pipeline::joining::Application;
+use podium_bootstrap::{ClusterId, Joined, MachineIdentity};
+use podium_peer::{Applicant, Ticket, setup};
+use podium_uplink::voters::Voters;
+
+use crate::bootstrap::JoinHandler;
+
+/// While there is no leader.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// What joining takes.
+pub struct Enroller {
+    /// Makes the Machine and the Node.
+    pub pipeline: Pipeline,
+    /// This cluster.
+    pub cluster: ClusterId,
+    /// Its authority's certificate.
+    pub authority_pem: String,
+    /// Whom the machine may trust.
+    pub voters: Voters,
+    /// Whether a cloud's controller-manager completes the Nodes.
+    pub in_cloud: bool,
+}
+
+impl JoinHandler for Enroller {
+    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+        Box::pin(async move {
+            let application = application(applicant);
+            self.pipeline.admit_machine(&application).await.map_err(|error| error.to_string())?;
+            let Application { name, key, may_vote, .. } = application;
+            let client: SharedClient = Arc::new(Voter::new(self.pipeline.clone(), &name));
+            let in_cloud = self.in_cloud;
+            let enrolment = Enrolment { name: name.clone(), key, voter: false, may_vote, in_cloud };
+            let pods = enrolment.complete(&client).await.map_err(|error| error.to_string())?;
+            tracing::info!(%name, %pods, "a machine joined");
+            Ok(Joined {
+                cluster: self.cluster,
+                authority_pem: self.authority_pem.clone(),
+                pods: pods.to_string(),
+                voters: self.voters.keys().into_iter().collect(),
+            })
+        })
+    }
+}
+
+fn application(Applicant { machine, address, ticket }: Applicant) -> Application {
+    let (token, may_vote) = match ticket {
+        Ticket::Founding { may_vote } => (None, may_vote),
+        Ticket::Token(key) => (Some(key), true),
+    };
+    let fingerprint = setup::shown(machine.fingerprint());
+    let MachineIdentity { name, public_key: key, .. } = machine;
+    Application { name, key, fingerprint, address, token, may_vote }
+}
+
+/// Sees to it that the config's token has an end. Its time runs from here, and not from when somebody first comes with it.
+pub async fn found_token(pipeline: Pipeline) {
+    while let Err(status) = pipeline.found_token().await {
+        tracing::debug!(%status, "the founding token is not made yet");
+        tokio::time::sleep(RETRY).await;
+    }
+}

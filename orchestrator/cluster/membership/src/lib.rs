@@ -1,0 +1,16 @@
+//! A machine's cluster membership: identity, bootstrap, join, promotion to voter and quorum recovery.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+pub mod address_verification;
+pub mod bootstrap;
+pub mod fsync_latency;
+mod identity;
+pub mod join_client;
+pub mod join_server;
+pub mod netboot;
+pub mod node_name;
+mod promotion;
+pub mod quorum_recovery;
+pub mod startup;

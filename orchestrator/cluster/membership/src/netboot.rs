@@ -1,0 +1,88 @@
+//! A cluster boots its next machine.
+//!
+//! ```text
+//!  firmware ── PXE or HTTP boot ──► [`pxe_server`]: this machine's own image
+//!  the image has no config, and calls out ──► [`pending_machines`]: a Machine that waits ── approved ──► image and config ──► it installs, joins
+//! ```
+//!
+//! The image is no secret, and is given to whoever asks on the link of this machine's first address. Addresses come from the network's own
+//! DHCP server.
+
+mod pending_machines;
+mod pxe_server;
+
+use std::fs::File;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use podium_api::client::SharedClient;
+use podium_init::protocol::{Client, Status};
+use podium_init::slots::Partition;
+use podium_node_common::init_client::ask;
+use podium_store::StoreHandle;
+use socket2::{Domain, Socket, Type};
+use tokio::sync::watch;
+
+/// A copy of the image that runs: its slot is written to by upgrades, and slow to read.
+const IMAGE: &str = "/var/tmp/netboot.efi";
+
+/// What it takes.
+pub struct Netboot {
+    /// On a voter.
+    pub client: Option<SharedClient>,
+    pub state: Arc<dyn StoreHandle>,
+    pub addresses: watch::Receiver<Vec<IpAddr>>,
+}
+
+impl Netboot {
+    /// Returns on a worker, whose threads go on, or if it cannot begin.
+    pub async fn run(self) -> anyhow::Result<()> {
+        let status = ask(Client::status).await?;
+        let mut links = status.network.links.iter();
+        let link = links.find(|link| link.addresses.iter().any(|it| it.address.is_ipv4()));
+        let link = link.context("it has no address of IPv4")?.name.clone();
+        let image = tokio::task::spawn_blocking(move || copy_image(&status)).await??;
+        pxe_server::serve(&link, image, self.addresses.clone()).context("its ports")?;
+        tracing::info!("blank machines on {link} are booted");
+        let Some(client) = self.client else { return Ok(()) };
+        let desk = pending_machines::Desk {
+            client,
+            state: self.state,
+            addresses: self.addresses,
+            config: ask(Client::config_text).await?,
+        };
+        desk.run(&link).await
+    }
+}
+
+fn copy_image(status: &Status) -> anyhow::Result<File> {
+    let path = status.slots.partition.as_ref().context("it was not started from a disk's slot")?;
+    let mut slot = Partition::open(path)?.read(status.version.parse()?)?;
+    let mut copy = std::io::BufWriter::new(File::create(IMAGE).context(IMAGE)?);
+    std::io::copy(&mut slot, &mut copy).context(IMAGE)?;
+    copy.into_inner().context(IMAGE)?;
+    File::open(IMAGE).context(IMAGE)
+}
+
+/// A socket for this link alone: pods are on another.
+fn on_link(link: &str, kind: Type, port: u16) -> std::io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, kind, None)?;
+    socket.bind_device(Some(link.as_bytes()))?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
+    Ok(socket)
+}
+
+fn datagrams(link: &str, port: u16) -> std::io::Result<UdpSocket> {
+    let socket = on_link(link, Type::DGRAM, port)?;
+    socket.set_broadcast(true)?;
+    Ok(socket.into())
+}
+
+fn first_v4(addresses: &watch::Receiver<Vec<IpAddr>>) -> Option<Ipv4Addr> {
+    addresses.borrow().iter().find_map(|address| match address {
+        IpAddr::V4(address) => Some(*address),
+        IpAddr::V6(_) => None,
+    })
+}

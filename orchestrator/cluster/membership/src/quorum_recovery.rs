@@ -1,0 +1,118 @@
+//! Most voters are lost: what this one has and who is missing, and to go on without them.
+//!
+//! ```text
+//!  administrator ── names the lost ──► nobody leads, and nobody who is there has more ──► the store stops, and is ordered to be founded
+//!  anew ──► the node begins anew ──► the store has one member, and takes writes; the leader gives the other seats to other machines
+//! ```
+//!
+//! How the lost are kept out is the store's matter (`podium_store`, `fence`); how they come back, that of [`crate::promotion`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use podium_api::Status;
+use podium_api::http::Recovery;
+use podium_bootstrap::Fingerprint;
+use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
+use podium_store::{Member, MemberId, Store, StoreHandle as _, TokioRuntime};
+use podium_types::time::print_time;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::bootstrap::Formation;
+use crate::startup::Anew;
+
+/// Between the answer and the end of this program: whoever does not get it asks the next one.
+const ANSWERING: Duration = Duration::from_millis(500);
+
+/// See the module.
+pub struct Recoverer {
+    /// What this machine is called.
+    pub name: String,
+    /// Knows who is there.
+    pub former: Arc<Formation>,
+    /// This voter's replica.
+    pub store: Arc<Store<TokioRuntime>>,
+    /// Begins the node anew.
+    pub anew: Anew,
+}
+
+impl Recoverer {
+    async fn look(&self) -> Survey {
+        let answers = self.store.ask_around().await;
+        let (status, silence) = (self.store.status(), self.former.silence());
+        let members = status.membership.members.values();
+        let voters: Vec<&Member> =
+            members.filter(|member| status.membership.is_voter(member.id)).collect();
+        let names = self.former.names(voters.iter().copied());
+        let name = |member: &Member| {
+            names.get(&Fingerprint::of(&member.public_key)).cloned().unwrap_or_default()
+        };
+        let is_here = |id: MemberId| id == status.member || answers.contains_key(&id);
+        let named = |here: bool| -> Vec<String> {
+            let these = voters.iter().filter(|member| is_here(member.id) == here);
+            let names: BTreeSet<String> = these.map(|member| name(member)).collect();
+            names.into_iter().collect()
+        };
+        let end = |member: &Member| answers.get(&member.id).copied().unwrap_or_default();
+        let latest = voters.iter().max_by_key(|member| end(member));
+        let ahead = latest.filter(|member| end(member) > self.store.last_position());
+        let leader = voters.iter().find(|member| Some(member.id) == status.leader);
+        Survey {
+            node: self.name.clone(),
+            leader: leader.filter(|_| silence.is_none()).map(|member| name(member)),
+            since: silence.map(|silence| print_time(silence.since)),
+            here: named(true),
+            missing: named(false),
+            ahead: ahead.map(|member| name(member)),
+            revision: status.applied.0,
+        }
+    }
+
+    async fn go_on_without(&self, lost: &str) -> Result<Survey, Status> {
+        let survey = self.look().await;
+        if let Some(obstacle) = survey.obstacle() {
+            return Err(Status::bad_request(obstacle));
+        }
+        let named: BTreeSet<&str> = lost.split(',').filter(|name| !name.is_empty()).collect();
+        let missing: BTreeSet<&str> = survey.missing.iter().map(String::as_str).collect();
+        if named != missing {
+            let missing = survey.missing.join(",");
+            return Err(Status::bad_request(format!(
+                "{LOST_PARAMETER}: {lost:?} are not those that do not answer, {missing:?}"
+            )));
+        }
+        tracing::warn!(lost, "an administrator has this machine go on without others");
+        let ordered = self.store.found_anew().await;
+        // Also if its disk has failed it: a store that has stopped does not come back by itself.
+        if self.store.status().stopped.is_some() {
+            let anew = self.anew.clone();
+            tokio::spawn(async move {
+                sleep(ANSWERING).await;
+                anew.send_replace(Some("this machine goes on without those that are lost"));
+            });
+        }
+        ordered.map_err(|error| Status::from_store(&error))?;
+        Ok(survey)
+    }
+}
+
+impl Recovery for Recoverer {
+    fn path(&self) -> &'static str {
+        PATH
+    }
+
+    fn parameter(&self) -> &'static str {
+        LOST_PARAMETER
+    }
+
+    fn survey(&self) -> BoxFuture<'_, Value> {
+        Box::pin(async { json!(self.look().await) })
+    }
+
+    fn go_on(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>> {
+        Box::pin(async move { Ok(json!(self.go_on_without(&lost).await?)) })
+    }
+}

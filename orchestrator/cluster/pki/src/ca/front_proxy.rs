@@ -1,0 +1,102 @@
+//! The authority by which API servers of others know this cluster's, and the certificate that a voter shows them.
+//!
+//! It is not the cluster's authority: who has a certificate of this one can be anybody to those servers, so nobody can ask for one.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use podium_api::http::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
+use podium_store::StoreHandle;
+use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
+use rustls::sign::CertifiedKey;
+
+use super::serving_certificate::Issued;
+use super::{Authority, Purpose};
+
+pub(super) const PURPOSE: Purpose =
+    Purpose { key: FRONT_PROXY_AUTHORITY, name: "podium-front-proxy" };
+
+struct Front {
+    store: Arc<dyn StoreHandle>,
+    authority: Arc<Authority>,
+    clients: Arc<Authority>,
+    /// Made when it is needed, and again when it has aged.
+    issued: Mutex<Option<Issued>>,
+}
+
+/// Runs the aggregator, as soon as the cluster has this authority: one that was made by an earlier version gets it now.
+pub async fn aggregate(
+    aggregator: Arc<Aggregator>,
+    store: Arc<dyn StoreHandle>,
+    clients: Arc<Authority>,
+) {
+    match Authority::obtain_for(PURPOSE, &*store).await {
+        Ok(authority) => {
+            let authority = Arc::new(authority);
+            tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
+            let front = Front { store, authority, clients, issued: Mutex::default() };
+            aggregator.run(Arc::new(front)).await;
+        }
+        Err(error) => tracing::error!("no other API server can be reached: {error:#}"),
+    }
+}
+
+/// Who asks for an authority has seen the store change, and may have seen it first.
+impl FrontProxy for Front {
+    fn authority_pem(&self) -> String {
+        self.authority.take(&*self.store);
+        self.authority.pem()
+    }
+
+    fn clients_pem(&self) -> String {
+        self.clients.take(&*self.store);
+        self.clients.pem()
+    }
+
+    fn certificate(&self) -> Result<Arc<CertifiedKey>, String> {
+        let mut held = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let issued = match held.take().filter(|it| self.authority.is_fresh(it)) {
+            Some(issued) => issued,
+            None => {
+                let mut parameters = CertificateParams::default();
+                parameters.distinguished_name = DistinguishedName::new();
+                parameters.distinguished_name.push(DnType::CommonName, FRONT_PROXY);
+                parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+                self.authority.with_new_key(parameters).map_err(|error| format!("{error:#}"))?
+            }
+        };
+        Ok(Arc::clone(&held.insert(issued).certified))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::EphemeralStore;
+    use rustls::RootCertStore;
+    use rustls::pki_types::UnixTime;
+    use rustls::server::WebPkiClientVerifier;
+
+    use super::*;
+    use crate::ca::serving_certificate::LIFE;
+
+    #[tokio::test]
+    async fn the_front_proxy_has_an_authority_of_its_own_and_renews_its_certificate() {
+        let store = EphemeralStore::default();
+        let clients = Arc::new(Authority::obtain(&store).await.expect("an authority"));
+        let authority = Arc::new(Authority::obtain_for(PURPOSE, &store).await.expect("another"));
+        let front = Front { store: Arc::new(store), authority, clients, issued: Mutex::default() };
+        let shown = || front.certificate().expect("issued").cert[0].clone();
+        let first = shown();
+        let vouches = |authority: &Authority| {
+            let mut roots = RootCertStore::empty();
+            roots.add(authority.der().expect("a certificate")).expect("an authority");
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+            let verifier = verifier.build().expect("a verifier");
+            verifier.verify_client_cert(&first, &[], UnixTime::now()).is_ok()
+        };
+        assert!(vouches(&front.authority) && !vouches(&front.clients));
+        assert_eq!(shown(), first);
+        front.issued.lock().expect("no panic").as_mut().expect("issued").until -= LIFE;
+        assert_ne!(shown(), first);
+    }
+}

@@ -1,0 +1,185 @@
+//! Whoever leads takes the turns of the cluster's keys ([`podium_api::rotation`]), and publishes what is to be known of them.
+//!
+//! All that a rotation has come to is in the key's record, and each turn is one write that rests on the record as it was. So a leader
+//! that dies costs the next one a wait, and nothing else. No machine that is off is waited for: it reads the record when it is back.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_api::rotation::{Ring, Sight, Turn};
+use podium_api::seams::{Ids as _, SystemIds};
+use podium_api::tokens::{self, KeptKey};
+use podium_api::{Pipeline, User, calls, changes};
+use podium_store::{Guard, Operation, Outcome, Record, Revision, Transaction, TransactionId, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, namespace, object};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::root::Root;
+use super::trust_bundle::{self, Published};
+use super::{CLUSTER, Purpose, Roots, bundle, front_proxy};
+
+const DAY_SECONDS: i64 = 24 * 3600;
+/// A key signs tokens for so long.
+const TOKEN_KEY_SECONDS: i64 = 90 * DAY_SECONDS;
+/// And is trusted for so long afterwards: its last token's life, and a day for clocks that differ.
+pub(super) const TOKEN_OVERLAP_SECONDS: i64 = tokens::SECONDS_MAX + DAY_SECONDS;
+/// From what the state says to every voter, every living node and its pods' files. That takes them less than a second.
+const SPREAD: Duration = Duration::from_secs(10);
+/// Between two looks while a turn waits, and while none does: clocks jump, and looking costs nothing.
+const LOOKS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// See the module.
+pub struct Turner {
+    pipeline: Pipeline,
+    /// For keys of tokens.
+    period: Option<i64>,
+    pub(super) spread: Duration,
+    /// For each record whose turn waits: as which revision all have been told it, and since when.
+    told: BTreeMap<Arc<str>, (Revision, Instant)>,
+}
+
+impl Turner {
+    /// `by_itself`: whether keys for tokens are replaced unasked. They must not be where somebody else serves a copy of them.
+    pub fn new(pipeline: Pipeline, by_itself: bool) -> Self {
+        let period = by_itself.then_some(TOKEN_KEY_SECONDS);
+        Self { pipeline, period, spread: SPREAD, told: BTreeMap::new() }
+    }
+
+    /// Takes turns whenever this member leads.
+    pub async fn run(mut self) -> ! {
+        let (store, bundle) =
+            (Arc::clone(self.pipeline.store()), trust_bundle::key().storage_key());
+        let followed = [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY, &bundle];
+        loop {
+            let standing = store.standing();
+            if !standing.leads {
+                self.told.clear();
+                store.standing_other_than(standing).await;
+                continue;
+            }
+            let seen = store.local().revision();
+            let waits = self.look(standing.term).await;
+            tokio::select! {
+                () = tokio::time::sleep(if waits { LOOKS.0 } else { LOOKS.1 }) => {}
+                () = changes::of(&*store, &followed, seen) => {}
+            }
+        }
+    }
+
+    /// Does what is due; whether something waits.
+    pub(super) async fn look(&mut self, term: u64) -> bool {
+        let view = self.pipeline.store().local();
+        let is_published = self.publish(&view).await;
+        for key in [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY] {
+            let Some(record) = view.get(key) else { continue };
+            let turned = match [CLUSTER, front_proxy::PURPOSE].into_iter().find(|it| it.key == key)
+            {
+                Some(purpose) => self.turn_roots(purpose, record, &view),
+                None => self.turn_token_keys(record),
+            };
+            match turned {
+                Ok(Some((turn, value))) => self.write(term, record, turn, value).await,
+                Ok(None) => {}
+                Err(error) => tracing::error!(key, "keys cannot be replaced: {error:#}"),
+            }
+        }
+        !is_published || !self.told.is_empty()
+    }
+
+    fn turn_roots(
+        &mut self,
+        purpose: Purpose,
+        record: &Record,
+        view: &View,
+    ) -> anyhow::Result<Option<(Turn, Vec<u8>)>> {
+        let mut roots: Roots = serde_json::from_slice(&record.value)?;
+        let is_told = || awaited(purpose, &roots, view).is_none();
+        let Some((turn, now)) = self.due(&roots, record, None, is_told) else { return Ok(None) };
+        roots.take(turn, (now, 0), |signer| Root::make(purpose, Some(signer)))?;
+        Ok(Some((turn, serde_json::to_vec(&roots)?)))
+    }
+
+    fn turn_token_keys(&mut self, record: &Record) -> anyhow::Result<Option<(Turn, Vec<u8>)>> {
+        let mut keys = KeptKey::ring(&record.value)?;
+        let Some((turn, now)) = self.due(&keys, record, self.period, || true) else {
+            return Ok(None);
+        };
+        keys.take(turn, (now, TOKEN_OVERLAP_SECONDS), |_| KeptKey::make())?;
+        Ok(Some((turn, KeptKey::record(keys)?)))
+    }
+
+    /// The turn to take, and the time. `is_told`: whether the state tells everybody of the ring; asked only if a turn waits for it.
+    fn due<Key>(
+        &mut self,
+        ring: &Ring<Key>,
+        record: &Record,
+        period: Option<i64>,
+        is_told: impl FnOnce() -> bool,
+    ) -> Option<(Turn, i64)> {
+        let now = self.pipeline.now().wall.as_second();
+        let plan = |has_spread| ring.plan(Sight { now, has_spread, period });
+        let known = self.told.remove(&record.key).filter(|(at, _)| *at == record.mod_revision);
+        let turn = plan(true)?;
+        if plan(false) == Some(turn)
+            || known.is_some_and(|(_, since)| since.elapsed() >= self.spread)
+        {
+            return Some((turn, now));
+        }
+        let told = known.or_else(|| is_told().then(|| (record.mod_revision, Instant::now())));
+        // No revision is 0: what is not told yet waits, too.
+        self.told.insert(Arc::clone(&record.key), told.unwrap_or((Revision(0), Instant::now())));
+        None
+    }
+
+    async fn write(&self, term: u64, record: &Record, turn: Turn, value: Vec<u8>) {
+        let key = Arc::clone(&record.key);
+        let transaction = Transaction {
+            id: TransactionId(SystemIds.random()),
+            guards: vec![Guard::At(Arc::clone(&key), record.mod_revision)],
+            operations: vec![Operation::Put { key: Arc::clone(&key), value: value.into() }],
+        };
+        match self.pipeline.store().transact_in(term, transaction).await {
+            Ok(Outcome::Committed { .. }) => tracing::info!(%key, ?turn, "keys have taken a turn"),
+            // Somebody has given an order meanwhile: that is heard.
+            Ok(Outcome::Refused { .. }) => {}
+            Err(error) => tracing::debug!(%key, %error, "a turn of keys waits"),
+        }
+    }
+
+    /// Whether the state says what is true.
+    async fn publish(&self, view: &View) -> bool {
+        let record = view.get(CLUSTER.key);
+        let roots = record.and_then(|it| serde_json::from_slice::<Roots>(&it.value).ok());
+        let token_keys = self.pipeline.token_keys().map(|keys| keys.ids()).unwrap_or_default();
+        let published = roots.map(|it| Published { authority_pem: bundle(&it), token_keys });
+        let Some(step) = published.and_then(|it| it.step(view)) else { return true };
+        let made = calls::make(&self.pipeline, &User::system("authority"), step).await;
+        made.inspect_err(|status| tracing::debug!(message = status.message, "cannot publish yet"))
+            .is_ok()
+    }
+}
+
+/// An object that is to tell of these roots, and does not yet.
+pub(super) fn awaited(purpose: Purpose, roots: &Roots, view: &View) -> Option<String> {
+    let pem = bundle(roots);
+    let lags = |namespace: &str, name: &str, field: &str| {
+        let key = ObjectKey::new(resources::CONFIG_MAPS, namespace, name);
+        let map: Value = serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()?;
+        let is_kept = map["immutable"] != true && object::deletion_timestamp(&map).is_none();
+        (is_kept && map["data"][field] != pem).then(|| format!("ConfigMap {namespace}/{name}"))
+    };
+    if purpose.key != CLUSTER.key {
+        let name = "extension-apiserver-authentication";
+        return lags(namespace::SYSTEM, name, "requestheader-client-ca-file");
+    }
+    if Published::of(view).is_none_or(|it| it.authority_pem != pem) {
+        return Some(format!("ClusterTrustBundle {}", trust_bundle::key().name));
+    }
+    let all = ObjectKey::prefix(&resources::NAMESPACES, None);
+    let namespaces = view.range(&all).map(|it| serde_json::from_slice::<Value>(&it.value));
+    let mut living = namespaces.flatten().filter(|it| object::deletion_timestamp(it).is_none());
+    living.find_map(|it| lags(object::name(&it), "kube-root-ca.crt", "ca.crt"))
+}

@@ -1,0 +1,197 @@
+//! What administrators order of the cluster's keys, on whichever voter: each order is one transaction, and [`super::rotation`] does the rest.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use podium_api::Status;
+use podium_api::auth::administrators::{self, Administrators, Refusal};
+use podium_api::auth::certificate::AdminKey;
+use podium_api::http::{Rotation, RotationOrder};
+use podium_api::rotation::{Full, Ring, Stage};
+use podium_api::seams::{Ids as _, SystemIds};
+use podium_api::tokens::{self, KeptKey};
+use podium_store::{Guard, Operation, Outcome, StoreHandle, Transaction, TransactionId, View};
+use podium_types::kind::resources;
+use podium_types::time::print_time;
+use podium_types::{ObjectKey, object};
+use serde_json::{Value, json};
+
+use super::root::Root;
+use super::rotation::{TOKEN_OVERLAP_SECONDS, awaited};
+use super::{Authority, CLUSTER, Purpose, Roots, front_proxy};
+
+/// What nodes say of themselves that follow the keys on record, in `status.declaredFeatures`.
+pub const FEATURE: &str = "KeyRotation";
+
+/// See the module.
+pub struct Orders {
+    pub store: Arc<dyn StoreHandle>,
+    pub authority: Arc<Authority>,
+    /// The administrator's key of this machine's config.
+    pub configured: AdminKey,
+}
+
+/// Keys of the store, and their new values.
+type Writes = Vec<(&'static str, Vec<u8>)>;
+
+impl Rotation for Orders {
+    fn carry_out(&self, order: RotationOrder) -> BoxFuture<'_, Result<Value, Status>> {
+        Box::pin(async move {
+            let failed = |error| Status::from_store(&error);
+            let mut view = self.store.read().await.map_err(failed)?;
+            while let Some(transaction) = self.decide(&order, &view)? {
+                let outcome = self.store.submit(transaction).await.map_err(failed)?;
+                view = self.store.read().await.map_err(failed)?;
+                if matches!(outcome, Outcome::Committed { .. }) {
+                    tracing::info!(order = name(&order), "keys are replaced");
+                    break;
+                }
+            }
+            // What this voter signs from now on is by the root that it names.
+            self.authority.take(&*self.store);
+            match order {
+                RotationOrder::Renew => Ok(json!({"authority": self.authority.pem()})),
+                _ => self.survey(&view).map_err(internal),
+            }
+        })
+    }
+}
+
+impl Orders {
+    fn decide(&self, order: &RotationOrder, view: &View) -> Result<Option<Transaction>, Status> {
+        let now = jiff::Timestamp::now().as_second();
+        let writes = match order {
+            RotationOrder::Look | RotationOrder::Renew => return Ok(None),
+            RotationOrder::Authority { overlap } => other_roots(view, now, overlap.map(i64::from))?,
+            RotationOrder::Tokens { now: at_once } => other_token_key(view, now, *at_once)?,
+            RotationOrder::Admit { key, asker } => {
+                administrators(view, |all| all.admit(key, asker.as_ref()))?
+            }
+            RotationOrder::KeepOnly(key) => {
+                administrators(view, |all| all.keep_only(key, &self.configured))?
+            }
+        };
+        if let Some(voter) = older_voter(view) {
+            return Err(Status::unprocessable(format!(
+                "the voter {voter} has a version that would go on with the old keys: upgrade the cluster first"
+            )));
+        }
+        let guard = |key: &str| match view.get(key) {
+            Some(record) => Guard::At(key.into(), record.mod_revision),
+            None => Guard::Absent(key.into()),
+        };
+        let guards = writes.iter().map(|(key, _)| guard(key)).collect();
+        let put =
+            |(key, value): (&str, Vec<u8>)| Operation::Put { key: key.into(), value: value.into() };
+        let operations = writes.into_iter().map(put).collect();
+        Ok(Some(Transaction { id: TransactionId(SystemIds.random()), guards, operations }))
+    }
+
+    fn survey(&self, view: &View) -> anyhow::Result<Value> {
+        let keys = view.get(tokens::KEY).map(|it| KeptKey::ring(&it.value)).transpose()?;
+        let keys = keys.map(|keys| told(&keys, |key| Ok(key.id()?))).transpose()?;
+        Ok(json!({
+            "authority": told_of_roots(CLUSTER, view)?,
+            "frontProxy": told_of_roots(front_proxy::PURPOSE, view)?,
+            "tokens": {"keys": keys},
+            "administrators": Administrators::of(view).fingerprints(&self.configured),
+        }))
+    }
+}
+
+fn name(order: &RotationOrder) -> &'static str {
+    match order {
+        RotationOrder::Look | RotationOrder::Renew => "none",
+        RotationOrder::Authority { overlap: Some(_) } => "another authority",
+        RotationOrder::Authority { overlap: None } => "another authority, at once",
+        RotationOrder::Tokens { now: false } => "another key for tokens",
+        RotationOrder::Tokens { now: true } => "another key for tokens, at once",
+        RotationOrder::Admit { .. } => "one more administrator's key",
+        RotationOrder::KeepOnly(_) => "administrators' keys revoked",
+    }
+}
+
+/// Both authorities, as who has one has the other. At once, a key that is announced goes too: it was on the same disk.
+fn other_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, Status> {
+    let mut writes = Vec::new();
+    for purpose in [CLUSTER, front_proxy::PURPOSE] {
+        let Some(mut roots) = purpose.read(view).map_err(internal)? else { continue };
+        let root = Root::make(purpose, Some(&roots.signer.key)).map_err(internal)?;
+        match overlap {
+            Some(overlap) => roots.announce(root, now, overlap).map_err(full)?,
+            None => roots = Roots::alone(root, Some(now)),
+        }
+        writes.push((purpose.key, serde_json::to_vec(&roots).map_err(Status::internal)?));
+    }
+    Ok(writes)
+}
+
+fn other_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Status> {
+    let none =
+        || Status::unprocessable("this cluster gives no tokens until all its nodes know them");
+    let record = view.get(tokens::KEY).ok_or_else(none)?;
+    let mut keys = KeptKey::ring(&record.value).map_err(Status::internal)?;
+    let key = KeptKey::make().map_err(Status::internal)?;
+    match at_once {
+        true => keys = Ring::alone(key, Some(now)),
+        false => keys.announce(key, now, TOKEN_OVERLAP_SECONDS).map_err(full)?,
+    }
+    Ok(vec![(tokens::KEY, KeptKey::record(keys).map_err(Status::internal)?)])
+}
+
+fn administrators(
+    view: &View,
+    change: impl FnOnce(&mut Administrators) -> Result<(), Refusal>,
+) -> Result<Writes, Status> {
+    let mut all = Administrators::of(view);
+    change(&mut all).map_err(|refusal| Status::not_allowed(&refusal.to_string()))?;
+    Ok(vec![(administrators::KEY, serde_json::to_vec(&all).map_err(Status::internal)?)])
+}
+
+/// A voter that reads the authority once, when it starts, and knows of no administrator but its config's.
+fn older_voter(view: &View) -> Option<String> {
+    let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
+    let votes = |name: &str| {
+        let machine = view.get(&ObjectKey::new(resources::MACHINES, "", name).storage_key());
+        machine.and_then(|it| parse(&it.value)).is_some_and(|it| it["status"]["voter"] == true)
+    };
+    let all = ObjectKey::prefix(&resources::NODES, None);
+    let mut nodes = view.range(&all).filter_map(|record| parse(&record.value));
+    let found = nodes.find(|node| {
+        crate::service_account_tokens::lacks(node, FEATURE) && votes(object::name(node))
+    });
+    found.map(|node| object::name(&node).to_owned())
+}
+
+fn told_of_roots(purpose: Purpose, view: &View) -> anyhow::Result<Value> {
+    let Some(roots) = purpose.read(view)? else { return Ok(Value::Null) };
+    Ok(json!({
+        "keys": told(&roots, Root::fingerprint)?,
+        "waitsFor": roots.is_turning().then(|| awaited(purpose, &roots, view)),
+        "leadsOn": roots.entries().all(|it| it.key.leads_on()),
+    }))
+}
+
+fn told<Key>(
+    ring: &Ring<Key>,
+    id: impl Fn(&Key) -> anyhow::Result<String>,
+) -> anyhow::Result<Vec<Value>> {
+    let time = |second: i64| jiff::Timestamp::from_second(second).ok().map(print_time);
+    let tell = |key: &Key, stage: Stage| {
+        let (stage, since, until) = match stage {
+            Stage::Announced { since, .. } => ("Announced", time(since), None),
+            Stage::Signs { since } => ("Signs", since.and_then(time), None),
+            Stage::Retired { until } => ("Retired", None, time(until)),
+        };
+        Ok(json!({"id": id(key)?, "stage": stage, "since": since, "until": until}))
+    };
+    ring.entries().map(|it| tell(&it.key, it.stage)).collect()
+}
+
+fn internal(error: anyhow::Error) -> Status {
+    Status::internal(format!("{error:#}"))
+}
+
+fn full(error: Full) -> Status {
+    Status::unprocessable(error.to_string())
+}

@@ -1,0 +1,162 @@
+//! The certificate that a voter shows as the API's server: for every way to reach it.
+//!
+//! It is renewed when a client comes and it is not what it should be. No timer is needed, so no jump of the clock can be missed.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::bail;
+use rustls::pki_types::CertificateDer;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use time::OffsetDateTime;
+use tokio::sync::watch;
+
+use super::{Authority, Roots};
+
+/// Of a server's certificate.
+pub(super) const LIFE: time::Duration = time::Duration::days(365);
+/// It says that it ends so much later. A machine that was off for years and has no true time must still be reached, by clients that
+/// have; and the end protects nothing, as the key is only ever where the authority's is.
+pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
+
+/// A certificate with its key.
+pub(super) struct Issued {
+    pub(super) certified: Arc<CertifiedKey>,
+    pub(super) until: OffsetDateTime,
+    /// The authority as it was then.
+    pub(super) by: Arc<Roots>,
+}
+
+/// The certificate that this node shows now.
+#[derive(Clone)]
+pub struct Shown {
+    authority: Arc<Authority>,
+    held: Arc<Mutex<(Issued, watch::Receiver<ServerNames>)>>,
+}
+
+impl std::fmt::Debug for Shown {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Shown")
+    }
+}
+
+impl Shown {
+    /// Issues the first certificate, and from now on another whenever it has aged, or its names or the authority have changed.
+    pub fn start(
+        authority: Arc<Authority>,
+        mut names: watch::Receiver<ServerNames>,
+    ) -> anyhow::Result<Self> {
+        let issued = authority.issue(&names.borrow_and_update())?;
+        Ok(Self { authority, held: Arc::new(Mutex::new((issued, names))) })
+    }
+
+    /// The certificate that was shown last, alone.
+    pub fn certificate(&self) -> CertificateDer<'static> {
+        let first = self.held().0.certified.cert.first().cloned();
+        first.unwrap_or_else(|| CertificateDer::from(Vec::new()))
+    }
+
+    fn renewed(&self) -> Arc<CertifiedKey> {
+        let (issued, names) = &mut *self.held();
+        if names.has_changed().unwrap_or_default() || !self.authority.is_fresh(issued) {
+            match self.authority.issue(&names.borrow_and_update()) {
+                Ok(new) => *issued = new,
+                Err(error) => tracing::error!("cannot renew the server's certificate: {error:#}"),
+            }
+        }
+        Arc::clone(&issued.certified)
+    }
+
+    fn held(&self) -> MutexGuard<'_, (Issued, watch::Receiver<ServerNames>)> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ResolvesServerCert for Shown {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.renewed())
+    }
+}
+
+/// The names by which clients reach this node's API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerNames {
+    /// The node's name.
+    pub node: String,
+    /// The machine's own addresses.
+    pub machine: Vec<IpAddr>,
+    /// Names and addresses of the cluster's other nodes, and of whatever else passes connections on to this one.
+    pub others: Vec<String>,
+    /// See `others`.
+    pub other_addresses: Vec<IpAddr>,
+    /// The address of `default/kubernetes`.
+    pub service: Ipv4Addr,
+}
+
+impl ServerNames {
+    pub(super) fn dns(&self) -> anyhow::Result<Vec<String>> {
+        if self.node.is_empty() {
+            bail!("the machine has no name");
+        }
+        let service = [
+            "kubernetes",
+            "kubernetes.default",
+            "kubernetes.default.svc",
+            "kubernetes.default.svc.cluster.local",
+        ];
+        let own = service.into_iter().chain(["localhost", &self.node]).map(str::to_owned);
+        Ok(own.chain(self.others.iter().cloned()).collect())
+    }
+
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        let fixed = [IpAddr::V4(self.service), IpAddr::V4(Ipv4Addr::LOCALHOST)];
+        self.machine.iter().chain(&self.other_addresses).copied().chain(fixed).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+    use super::*;
+
+    fn names() -> ServerNames {
+        ServerNames {
+            node: "n1".to_owned(),
+            machine: vec![IpAddr::from([10, 77, 0, 10])],
+            others: vec!["n2".to_owned()],
+            other_addresses: vec![IpAddr::from([10, 77, 0, 11])],
+            service: Ipv4Addr::new(10, 96, 0, 1),
+        }
+    }
+
+    #[test]
+    fn the_server_is_certified_for_every_way_to_reach_it() {
+        let issued =
+            Authority::make(crate::ca::CLUSTER).expect("made").issue(&names()).expect("issued");
+        let (_, certificate) = X509Certificate::from_der(&issued.certified.cert[0]).expect("it");
+        let san = certificate.subject_alternative_name().expect("names").expect("names");
+        let addresses = san.value.general_names.iter().filter_map(|name| match name {
+            GeneralName::IPAddress(bytes) => Some(bytes.to_vec()),
+            _ => None,
+        });
+        let addresses: Vec<Vec<u8>> = addresses.collect();
+        for address in [[10, 77, 0, 10], [10, 77, 0, 11], [10, 96, 0, 1], [127, 0, 0, 1]] {
+            assert!(addresses.contains(&address.to_vec()), "{address:?}");
+        }
+    }
+
+    #[test]
+    fn new_names_and_age_get_a_new_certificate() {
+        let authority = Arc::new(Authority::make(crate::ca::CLUSTER).expect("made"));
+        let (sender, receiver) = watch::channel(names());
+        let shown = Shown::start(authority, receiver).expect("issued");
+        let is_renewed = || shown.certificate() != shown.renewed().cert[0];
+        assert!(!is_renewed());
+        sender.send_modify(|names| names.others.push("n3".to_owned()));
+        assert!(is_renewed() && !is_renewed());
+        shown.held().0.until -= LIFE;
+        assert!(is_renewed() && !is_renewed());
+    }
+}

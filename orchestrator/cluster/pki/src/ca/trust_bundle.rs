@@ -1,0 +1,93 @@
+//! What everybody may know of the cluster's keys: a ClusterTrustBundle, which the leader keeps true and every node has.
+//!
+//! So a worker learns of another authority as of anything else, however long it was off, and from voters that it knows by their identity
+//! keys. Pods may mount it; the signer's name is Kubernetes'.
+
+use std::sync::Arc;
+
+use podium_api::changes;
+use podium_api::tokens::Keys;
+use podium_store::{StoreHandle, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, Step, object};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
+const NAME: &str = "kubernetes.io:kube-apiserver-serving:podium";
+/// The keys by which tokens count, with commas.
+const TOKEN_KEYS: &str = "podium.dev/token-keys";
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Published {
+    /// The roots that are trusted; the first signs.
+    pub authority_pem: String,
+    /// None if that is not known.
+    pub(super) token_keys: Vec<String>,
+}
+
+impl Published {
+    /// What a machine knows before it has the state.
+    pub fn at_first(authority_pem: &str) -> Self {
+        Self { authority_pem: authority_pem.to_owned(), token_keys: Vec::new() }
+    }
+
+    /// This, until the state says otherwise.
+    pub fn follow(self, state: Arc<dyn StoreHandle>) -> watch::Receiver<Self> {
+        let (sender, receiver) = watch::channel(Self::of(&state.local()).unwrap_or(self));
+        tokio::spawn(async move {
+            let stored = key().storage_key();
+            loop {
+                let view = podium_uplink::follow::first_known(&*state).await;
+                let (seen, told) = (view.revision(), Self::of(&view));
+                drop(view);
+                if let Some(told) = told.filter(|told| *told != *sender.borrow()) {
+                    sender.send_replace(told);
+                }
+                changes::of(&*state, &[&stored], seen).await;
+            }
+        });
+        receiver
+    }
+
+    /// Whether the key of a token counts no more.
+    pub(crate) fn voids(&self, token: &str) -> bool {
+        !self.token_keys.is_empty()
+            && Keys::named_by(token).is_some_and(|key| !self.token_keys.contains(&key))
+    }
+
+    /// What makes the state say this, unless it does.
+    pub(super) fn step(&self, view: &View) -> Option<Step> {
+        let annotations = json!({TOKEN_KEYS: self.token_keys.join(",")});
+        match Self::of(view) {
+            Some(present) if present == *self => None,
+            Some(_) => {
+                let spec = json!({"trustBundle": self.authority_pem});
+                let patch = json!({"metadata": {"annotations": annotations}, "spec": spec});
+                Some(Step::Patch { key: key(), subresource: None, patch })
+            }
+            None => Some(Step::Create {
+                resource: resources::CLUSTER_TRUST_BUNDLES,
+                object: json!({
+                    "apiVersion": "certificates.k8s.io/v1", "kind": "ClusterTrustBundle",
+                    "metadata": {"name": NAME, "annotations": annotations},
+                    "spec": {"signerName": SIGNER, "trustBundle": self.authority_pem},
+                }),
+            }),
+        }
+    }
+
+    pub(super) fn of(view: &View) -> Option<Self> {
+        let bundle: Value = serde_json::from_slice(&view.get(&key().storage_key())?.value).ok()?;
+        let keys = object::str_at(&bundle, &["metadata", "annotations", TOKEN_KEYS]);
+        Some(Self {
+            authority_pem: object::str_at(&bundle, &["spec", "trustBundle"])?.to_owned(),
+            token_keys: keys.unwrap_or_default().split_terminator(',').map(str::to_owned).collect(),
+        })
+    }
+}
+
+pub(super) fn key() -> ObjectKey {
+    ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", NAME)
+}

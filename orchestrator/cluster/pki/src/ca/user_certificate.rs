@@ -1,0 +1,62 @@
+//! Certificates by which people are clients of the API.
+//!
+//! They have no end: each names the record of its person, and counts as long as that is there and their root is trusted
+//! ([`podium_api::auth::person`]).
+
+use podium_api::Status;
+use podium_api::auth::person::PEOPLE;
+use podium_api::certifier::Certifier;
+use rcgen::{DistinguishedName, DnType};
+
+use super::node_certificate::{CertifyError, uid};
+use super::{Authority, never};
+
+impl Certifier for Authority {
+    fn certify_person(
+        &self,
+        name: &str,
+        uid_of_record: &str,
+        request: &[u8],
+    ) -> Result<String, Status> {
+        let mut subject = DistinguishedName::new();
+        subject.push(DnType::CommonName, name);
+        subject.push(DnType::OrganizationName, PEOPLE);
+        subject.push(uid(), uid_of_record);
+        let until = never().map_err(Status::internal)?;
+        self.certify_client(subject, request, until).map_err(|error| match error {
+            CertifyError::Large(_) | CertifyError::Request(_) | CertifyError::Algorithm => {
+                Status::bad_request(error.to_string())
+            }
+            CertifyError::Sign(_) | CertifyError::Date(_) => Status::internal(error),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_api::User;
+    use podium_api::auth::certificate::{AdminKey, user_of};
+    use rcgen::{CertificateParams, KeyPair};
+    use rustls::pki_types::CertificateDer;
+    use rustls::pki_types::pem::PemObject as _;
+
+    use super::*;
+
+    #[test]
+    fn a_person_is_known_by_the_record_that_the_certificate_names() {
+        let (authority, key) = (
+            Authority::make(crate::ca::CLUSTER).expect("made"),
+            KeyPair::generate().expect("a key"),
+        );
+        let request = CertificateParams::default().serialize_request(&key).expect("a request");
+        let certify = |request: &[u8]| authority.certify_person("anna@example.com", "1-2", request);
+        let pem = certify(request.der()).expect("certified");
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
+        let user = User::authenticated("anna@example.com", [PEOPLE.to_owned()]);
+        assert_eq!(
+            user_of(Some(&[der]), &AdminKey(vec![1])),
+            User { uid: Some("1-2".to_owned()), ..user }
+        );
+        assert_eq!(certify(b"nonsense").map_err(|status| status.code), Err(400));
+    }
+}

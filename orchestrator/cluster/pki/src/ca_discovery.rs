@@ -1,0 +1,81 @@
+//! Answers who asks for the cluster's authority with the token alone; see `podium_init::authority`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use podium_init::authority;
+use ring::{digest, hmac};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde_json::{Value, json};
+
+/// What an answer is made from.
+pub struct Prover {
+    key: hmac::Key,
+    authority_pem: Box<dyn Fn() -> String + Send + Sync>,
+    server: Box<dyn Fn() -> CertificateDer<'static> + Send + Sync>,
+}
+
+impl Prover {
+    /// `token` proves; `authority_pem` tells the roots, and `server` the certificate that this node shows.
+    pub fn new(
+        token: &[u8],
+        authority_pem: impl Fn() -> String + Send + Sync + 'static,
+        server: impl Fn() -> CertificateDer<'static> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            key: hmac::Key::new(hmac::HMAC_SHA256, token),
+            authority_pem: Box::new(authority_pem),
+            server: Box::new(server),
+        }
+    }
+
+    /// The answer to a nonce, given as in the query; `None` if it is none.
+    pub fn answer(&self, nonce: &str) -> Option<Value> {
+        let nonce = URL_SAFE_NO_PAD.decode(nonce).ok()?.try_into().ok()?;
+        let server = sha256(&(self.server)());
+        let pem = (self.authority_pem)();
+        // The proof names the first root. The others come from the same server, on the same connection.
+        let first = sha256(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
+        let statement = authority::statement(&nonce, &server, &first);
+        let proof = hmac::sign(&self.key, &statement);
+        Some(json!({
+            authority::CERTIFICATE_FIELD: pem,
+            authority::PROOF_FIELD: URL_SAFE_NO_PAD.encode(proof),
+        }))
+    }
+}
+
+fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let digest = digest::digest(&digest::SHA256, bytes);
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prover(token: &[u8], server: &'static [u8]) -> Prover {
+        let pem = || podium_types::kinds::certificates::pem::write([b"ca".to_vec()]);
+        Prover::new(token, pem, move || CertificateDer::from(server))
+    }
+
+    #[test]
+    fn the_proof_depends_on_the_token_the_server_and_the_nonce() {
+        let nonce = |fill: u8| URL_SAFE_NO_PAD.encode([fill; authority::NONCE_BYTES]);
+        let proof = |prover: Prover, nonce: &str| {
+            prover.answer(nonce).expect("an answer")[authority::PROOF_FIELD].clone()
+        };
+        let one = proof(prover(b"token", b"server"), &nonce(1));
+        assert_eq!(one, proof(prover(b"token", b"server"), &nonce(1)));
+        assert_ne!(one, proof(prover(b"other", b"server"), &nonce(1)));
+        assert_ne!(one, proof(prover(b"token", b"relay"), &nonce(1)));
+        assert_ne!(one, proof(prover(b"token", b"server"), &nonce(2)));
+    }
+
+    #[test]
+    fn a_nonce_of_another_length_gets_no_answer() {
+        for bad in ["", "AAAA", "!", &URL_SAFE_NO_PAD.encode([0; 33])] {
+            assert_eq!(prover(b"token", b"server").answer(bad), None, "{bad:?}");
+        }
+    }
+}

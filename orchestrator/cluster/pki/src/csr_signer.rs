@@ -1,0 +1,191 @@
+//! The cluster's signer of certificates: whoever leads gives those that were approved.
+//!
+//! ```text
+//!  CertificateSigningRequest ── approved, for this signer ──► judge ──► status.certificate, or the condition Failed
+//! ```
+//!
+//! It signs for people and programs, `kubernetes.io/kube-apiserver-client`. Nodes have their certificates by their identity keys
+//! ([`crate::node_credential`]), so Kubernetes' two signers for kubelets give none, and nobody becomes a node or an administrator by a
+//! request. Requests for all other signers are left to those.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_api::auth::certificate_request::{CLIENT_SIGNER, CertificateRequest};
+use podium_api::{Pipeline, User, auth, calls};
+use podium_node_common::quarantine;
+use podium_store::Record;
+use podium_types::kind::resources;
+use podium_types::kinds::certificates::certificate_signing_request::{APPROVED, DENIED, FAILED};
+use podium_types::{ObjectKey, Step, object};
+use podium_uplink::follow::{Follower, News};
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+
+use crate::ca::{Authority, CLIENT_LIFE, ClientWish};
+
+/// Signers for kubelets.
+const NODE_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
+/// After a status that could not be written: everything is looked at again then.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// See the module.
+pub struct Signer {
+    pub pipeline: Pipeline,
+    pub authority: Arc<Authority>,
+}
+
+/// What is to be done about a request.
+enum Verdict {
+    /// Nothing: it is not approved, not for this signer, or done.
+    Leave,
+    /// Its certificate is to be signed.
+    Sign(Box<ClientWish>),
+    /// It cannot be, for this reason.
+    Fail(String),
+}
+
+/// Signs whenever this member leads; never returns.
+pub async fn run(signer: Signer) -> ! {
+    let store = Arc::clone(signer.pipeline.store());
+    loop {
+        let standing = store.standing();
+        if !standing.leads {
+            store.standing_other_than(standing).await;
+            continue;
+        }
+        let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
+        let mut requests = Follower::new(Arc::clone(&store), prefix);
+        loop {
+            let news = tokio::select! {
+                news = requests.next() => news,
+                _ = store.standing_other_than(standing) => break,
+            };
+            if !signer.settle_all(&news).await {
+                tokio::time::sleep(RETRY).await;
+                break;
+            }
+        }
+    }
+}
+
+impl Signer {
+    /// Whether all that was to be written was.
+    async fn settle_all(&self, news: &News) -> bool {
+        let records: Vec<&Arc<Record>> = match news {
+            News::All(records) => records.iter().collect(),
+            News::Changes(events) => events.iter().filter_map(|it| it.record.as_ref()).collect(),
+        };
+        let mut is_done = true;
+        for record in records {
+            is_done &= self.settle(record).await;
+        }
+        is_done
+    }
+
+    async fn settle(&self, record: &Record) -> bool {
+        let Some(key) = ObjectKey::parse(&record.key) else { return true };
+        let mut request: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        let sign = || match judge(&request, OffsetDateTime::now_utc()) {
+            Verdict::Leave => None,
+            Verdict::Fail(reason) => Some(Err(reason)),
+            Verdict::Sign(wish) => {
+                Some(self.authority.sign_client(&wish).map_err(|error| format!("{error:#}")))
+            }
+        };
+        let Some(signed) = quarantine::attempt("certificate-signer", key.clone(), sign).flatten()
+        else {
+            return true;
+        };
+        let status = object::child_mut(object::map_of(&mut request), "status");
+        match signed {
+            Ok(certificate) => {
+                status.insert("certificate".to_owned(), json!(STANDARD.encode(certificate)));
+            }
+            Err(message) => {
+                let failed = json!({
+                    "type": FAILED, "status": "True", "reason": "SignerValidationFailure", "message": message,
+                });
+                let conditions = status.entry("conditions").or_insert_with(|| json!([]));
+                conditions.as_array_mut().into_iter().for_each(|all| all.push(failed.clone()));
+            }
+        }
+        object::set_resource_version(&mut request, Some(record.mod_revision.0));
+        let name = key.name.clone();
+        let step = Step::Update { key, subresource: Some("status"), object: request };
+        let user = User::system("controller:certificate-signer");
+        match calls::make(&self.pipeline, &user, step).await {
+            Ok(_) => true,
+            // It has changed, or is gone: that is heard.
+            Err(status) if [404, 409].contains(&status.code) => true,
+            Err(status) if status.code < 500 && status.code != 429 => {
+                let message = status.message;
+                tracing::error!(
+                    name,
+                    message,
+                    "what came of a request for a certificate is refused"
+                );
+                true
+            }
+            Err(status) => {
+                tracing::warn!(name, message = status.message, "a request for a certificate waits");
+                false
+            }
+        }
+    }
+}
+
+fn judge(request: &Value, now: OffsetDateTime) -> Verdict {
+    let is = |kind: &str| {
+        let conditions = object::list_at(request, &["status", "conditions"]);
+        conditions.iter().any(|it| it["type"] == kind && it["status"] == "True")
+    };
+    let certificate = object::str_at(request, &["status", "certificate"]).unwrap_or_default();
+    if !is(APPROVED) || is(DENIED) || is(FAILED) || !certificate.is_empty() {
+        return Verdict::Leave;
+    }
+    let signer = object::str_at(request, &["spec", "signerName"]).unwrap_or_default();
+    if NODE_SIGNERS.contains(&signer) {
+        let why =
+            "nodes of Podium have their certificates by their identity keys, and need no request";
+        return Verdict::Fail(why.to_owned());
+    }
+    if signer != CLIENT_SIGNER {
+        return Verdict::Leave;
+    }
+    match wish(request, now) {
+        Ok(wish) => Verdict::Sign(Box::new(wish)),
+        Err(reason) => Verdict::Fail(reason),
+    }
+}
+
+fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientWish, String> {
+    let usages = object::list_at(object, &["spec", "usages"]).iter().filter_map(Value::as_str);
+    let usages: Vec<&str> = usages.collect();
+    let known = ["client auth", "digital signature", "key encipherment"];
+    if let Some(other) = usages.iter().find(|usage| !known.contains(usage)) {
+        return Err(format!("invalid usage for client certificate: {other}"));
+    }
+    if !usages.contains(&"client auth") {
+        return Err("missing required usage for client certificate: client auth".to_owned());
+    }
+    let text = object::str_at(object, &["spec", "request"]).unwrap_or_default();
+    let request = CertificateRequest::read(text).map_err(|error| error.to_string())?;
+    // People have theirs by their records, and lose them with those.
+    let reserved = [auth::MASTERS, auth::NODES, auth::INTERNAL, auth::person::PEOPLE];
+    let is_reserved = |group: &String| reserved.contains(&group.as_str());
+    if let Some(group) = request.organizations().iter().find(|group| is_reserved(group)) {
+        return Err(format!("nobody is given the group {group} by a request"));
+    }
+    let seconds = object::i64_at(object, &["spec", "expirationSeconds"]);
+    let life =
+        seconds.map_or(CLIENT_LIFE, |seconds| time::Duration::seconds(seconds).min(CLIENT_LIFE));
+    let enciphers_keys = usages.contains(&"key encipherment");
+    Ok(ClientWish { request, enciphers_keys, until: now.saturating_add(life) })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,137 @@
+//! Certificates of this node's pods: a key, a PodCertificateRequest for it, and what its signer has answered.
+//!
+//! When that is done, and what becomes of it, is the agent's to say. The calls are those that every voter knows.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_agent::{
+    BoxFuture, CertificateError, CertificateSource, CertificateWish, FiledRequest, PodRef,
+    SignerAnswer,
+};
+use podium_api::client::SharedClient;
+use podium_types::kind::resources;
+use podium_types::kinds::certificates::pem;
+use podium_types::kinds::certificates::pod_certificate_request::ISSUED;
+use podium_types::time::time_of;
+use podium_types::{ObjectKey, Step, object};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use serde_json::{Value, json};
+
+/// So much of a key's fingerprint is the name of its request: 96 bits.
+const NAME_LETTERS: usize = 24;
+/// What stands before the seed of an Ed25519 key in version 1 of PKCS#8 (RFC 8410, section 7). `ring` would write version 2, which the
+/// OpenSSL of many images does not read.
+const ED25519_HEAD: [u8; 16] = [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 43, 101, 112, 4, 34, 4, 32];
+
+/// Where the agent has its pods' certificates from.
+pub struct PodCertificates {
+    pub client: SharedClient,
+    /// This node's name.
+    pub node: String,
+}
+
+impl PodCertificates {
+    async fn uid_of(&self, key: ObjectKey) -> Result<String, CertificateError> {
+        let found = self.client.get(&key).await.map_err(failed)?;
+        let missing = || CertificateError(format!("{} {:?} not found", key.resource, key.name));
+        found.map(|found| object::uid(&found).to_owned()).ok_or_else(missing)
+    }
+
+    async fn file(
+        &self,
+        pod: &PodRef,
+        CertificateWish { account, source }: &CertificateWish,
+    ) -> Result<FiledRequest, CertificateError> {
+        let node_uid = self.uid_of(ObjectKey::new(resources::NODES, "", &self.node)).await?;
+        let account_key = ObjectKey::new(resources::SERVICE_ACCOUNTS, &pod.namespace, account);
+        let account_uid = self.uid_of(account_key).await?;
+        let (key, request) = new_key(&source.key_type)?;
+        let mut name = podium_api::auth::identity(key.public_key_raw());
+        name.truncate(NAME_LETTERS);
+        let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid});
+        let object = json!({
+            "apiVersion": "certificates.k8s.io/v1", "kind": "PodCertificateRequest",
+            "metadata": {"name": name, "namespace": pod.namespace, "ownerReferences": [owner]},
+            "spec": {
+                "signerName": source.signer_name, "stubPKCS10Request": STANDARD.encode(request),
+                "podName": pod.name, "podUID": pod.uid, "nodeName": self.node, "nodeUID": node_uid,
+                "serviceAccountName": account, "serviceAccountUID": account_uid,
+                "maxExpirationSeconds": source.max_expiration_seconds,
+                "unverifiedUserAnnotations": source.user_annotations,
+            },
+        });
+        let resource = resources::POD_CERTIFICATE_REQUESTS;
+        match self.client.call(Step::Create { resource, object }).await {
+            // Otherwise the call was made twice, as its answer was lost.
+            Err(refusal) if !refusal.is("AlreadyExists") => Err(failed(refusal)),
+            Ok(_) | Err(_) => Ok(FiledRequest { name, key: key.serialize_pem() }),
+        }
+    }
+}
+
+impl CertificateSource for PodCertificates {
+    fn request<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        wish: &'a CertificateWish,
+    ) -> BoxFuture<'a, Result<FiledRequest, CertificateError>> {
+        Box::pin(self.file(pod, wish))
+    }
+
+    fn answer<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<SignerAnswer, CertificateError>> {
+        Box::pin(async move {
+            let key = ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, &pod.namespace, name);
+            let request = self.client.get(&key).await.map_err(failed)?;
+            request.as_ref().map_or(Ok(SignerAnswer::Gone), answer_of)
+        })
+    }
+}
+
+fn failed(error: impl std::fmt::Display) -> CertificateError {
+    CertificateError(error.to_string())
+}
+
+/// A key, and a request in DER that says nothing but that this node has it.
+fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
+    let key = match key_type {
+        "ECDSAP256" => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
+        "ECDSAP384" => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384),
+        "ED25519" => {
+            let mut seed = [0; 32];
+            getrandom::fill(&mut seed).map_err(failed)?;
+            KeyPair::try_from([&ED25519_HEAD[..], &seed[..]].concat())
+        }
+        other => return Err(CertificateError(format!("keyType: this node makes no {other:?}"))),
+    };
+    let key = key.map_err(failed)?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    let request = params.serialize_request(&key).map_err(failed)?;
+    Ok((key, request.der().to_vec()))
+}
+
+/// Both times are of other clocks than this machine's, which may show another.
+fn answer_of(request: &Value) -> Result<SignerAnswer, CertificateError> {
+    let status = &request["status"];
+    let Some(condition) = object::list_at(status, &["conditions"]).first() else {
+        return Ok(SignerAnswer::Pending);
+    };
+    let said = |field: &str| condition[field].as_str().unwrap_or_default();
+    if said("type") != ISSUED {
+        let message = format!("{} ({})", said("message"), said("reason")).trim().to_owned();
+        return Ok(SignerAnswer::Refused { verdict: said("type").to_owned(), message });
+    }
+    let chain = pem::read(status["certificateChain"].as_str().unwrap_or_default());
+    let times = time_of(&status["beginRefreshAt"]).zip(object::creation_timestamp(request));
+    let after = times.and_then(|(due, made)| due.duration_since(made).try_into().ok());
+    let refresh_after =
+        after.ok_or_else(|| failed("status.beginRefreshAt: not after the request"))?;
+    Ok(SignerAnswer::Issued { chain: pem::write(chain.map_err(failed)?), refresh_after })
+}
+
+#[cfg(test)]
+mod tests;

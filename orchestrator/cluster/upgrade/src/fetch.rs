@@ -1,0 +1,172 @@
+//! Where an image comes from: another machine that has it, or else the place that the order names.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
+use podium_images::{Images, Place, ReferenceError};
+use podium_node_images::peer_to_peer_protocol::{self, PIECE_BYTES};
+use podium_peer::{Peers, Protocol};
+use podium_store::{StoreHandle, View};
+use podium_types::kind::resources;
+use podium_types::{Machine, ObjectKey, OsImage, OsStatus};
+use podium_uplink::directory::Directory;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::receive::Body;
+
+/// How long another machine may take for its answer: it may have to look for the file on a slow disk.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The way to others.
+pub struct Sources {
+    /// This machine's name.
+    pub name: String,
+    /// Which machines there are, and what is in their slots.
+    pub state: Arc<dyn StoreHandle>,
+    /// Their keys.
+    pub directory: watch::Receiver<Directory>,
+    pub peers: Arc<Peers>,
+    /// The way to registries and web servers.
+    pub images: Images,
+}
+
+/// An image as it comes, and how long it is, if that is known.
+pub type Offer = (Option<u64>, Body);
+
+impl Sources {
+    /// The image from the first that has it; the error says why there is none.
+    pub async fn open(&self, image: &OsImage) -> Result<Offer, String> {
+        let holders = holders(&self.state.local(), &image.digest, &self.name);
+        let mut last = None;
+        for machine in holders {
+            match timeout(PATIENCE, self.ask(&machine, &image.digest)).await {
+                Ok(Ok(offer)) => return Ok(offer),
+                Ok(Err(reason)) => last = Some(format!("{machine} does not give it: {reason}")),
+                Err(_) => last = Some(format!("{machine} does not answer")),
+            }
+        }
+        let Some(place) = place_of(image)? else {
+            return Err(last.unwrap_or_else(|| {
+                "no machine has it, and it is to be had nowhere else".to_owned()
+            }));
+        };
+        let file = self.images.file(&place).await.map_err(|error| error.to_string())?;
+        let body = file.body.map(|piece| piece.map_err(io::Error::other));
+        Ok((file.bytes, body.boxed()))
+    }
+
+    async fn ask(&self, machine: &str, digest: &str) -> Result<Offer, String> {
+        let key = self.directory.borrow().get(machine).map(|entry| entry.key.clone());
+        let key = key.ok_or("it is no machine of this cluster")?;
+        let session = self.peers.open(&key, Protocol::Image).await?;
+        let (bytes, stream) = peer_to_peer_protocol::ask(session.stream, digest).await?;
+        Ok((Some(bytes), body(stream, bytes).boxed()))
+    }
+}
+
+/// What comes on a session, so many bytes of it.
+fn body(
+    stream: impl AsyncRead + Unpin + Send + 'static,
+    bytes: u64,
+) -> impl futures::Stream<Item = io::Result<Bytes>> + Send {
+    stream::try_unfold((stream, bytes), |(mut stream, left)| async move {
+        if left == 0 {
+            return Ok(None);
+        }
+        let mut piece = Vec::with_capacity(PIECE_BYTES);
+        let most = left.min(PIECE_BYTES as u64);
+        match (&mut stream).take(most).read_buf(&mut piece).await? {
+            0 => Err(io::Error::other(format!("it broke off {left} bytes before its end"))),
+            read => Ok(Some((Bytes::from(piece), (stream, left.saturating_sub(read as u64))))),
+        }
+    })
+}
+
+fn place_of(image: &OsImage) -> Result<Option<Place>, String> {
+    Ok(match (&image.url, &image.reference) {
+        (Some(url), _) => Some(Place::Url(url.clone())),
+        (None, Some(reference)) => {
+            let said = |error: ReferenceError| error.to_string();
+            Some(Place::Blob(reference.parse().map_err(said)?, image.digest.parse().map_err(said)?))
+        }
+        (None, None) => None,
+    })
+}
+
+/// The machines that have the image in a slot, from the one after this by name, so that not all ask the same.
+fn holders(view: &View, digest: &str, me: &str) -> Vec<String> {
+    let has = |status: &OsStatus| {
+        let slots = [Some(&status.running), status.other.as_ref()];
+        slots.into_iter().flatten().any(|slot| slot.digest == digest)
+    };
+    let prefix = ObjectKey::prefix(&resources::MACHINES, None);
+    let holders = view.range(&prefix).filter_map(|record| {
+        let machine: Machine = serde_json::from_slice(&record.value).ok()?;
+        has(machine.status?.os.as_ref()?).then_some(ObjectKey::parse(&record.key)?.name)
+    });
+    let (mut after, before): (Vec<String>, Vec<String>) =
+        holders.filter(|name| name != me).partition(|name| name.as_str() > me);
+    after.extend(before);
+    after
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::TryStreamExt as _;
+    use podium_store::{EphemeralStore, Operation, Transaction, TransactionId};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn machines_that_have_the_image_are_asked_from_the_next_one_on() {
+        let store = EphemeralStore::default();
+        let slot = |digest: &str| json!({"version": "0.2.0", "digest": digest});
+        let machines = [
+            ("n1", json!({"running": slot("new")})),
+            ("n2", json!({"running": slot("old"), "other": slot("new")})),
+            ("n3", json!({"running": slot("new")})),
+            ("n4", json!({"running": slot("old")})),
+            ("n5", json!({"running": slot("new")})),
+        ];
+        let operations = machines.into_iter().map(|(name, os)| {
+            let key = ObjectKey::new(resources::MACHINES, "", name).storage_key().into();
+            let object = json!({"metadata": {"name": name}, "status": {"os": os}});
+            Operation::Put { key, value: object.to_string().into() }
+        });
+        let (id, guards, operations) = (TransactionId(1), Vec::new(), operations.collect());
+        store.transact(Transaction { id, guards, operations }).await.expect("written");
+        assert_eq!(holders(&store.local(), "new", "n3"), ["n5", "n1", "n2"]);
+        assert!(holders(&store.local(), "another", "n3").is_empty());
+    }
+
+    #[tokio::test]
+    async fn file_that_breaks_off_is_no_whole_one() {
+        let collect = |sent: &'static [u8]| async move {
+            let pieces: Vec<Bytes> = body(sent, 5).try_collect().await?;
+            Ok::<_, io::Error>(pieces.concat())
+        };
+        assert_eq!(collect(b"image and more").await.expect("whole"), b"image");
+        assert!(collect(b"imag").await.is_err());
+    }
+
+    #[test]
+    fn place_is_what_the_order_says() {
+        let digest = format!("sha256:{}", "ab".repeat(32));
+        let image = OsImage { digest: digest.clone(), ..OsImage::default() };
+        assert_eq!(place_of(&image), Ok(None));
+        let reference = Some("registry.example/podium:0.2.0".to_owned());
+        let blob = place_of(&OsImage { reference: reference.clone(), ..image.clone() });
+        let blob = blob.expect("a place").expect("a place").to_string();
+        assert_eq!(blob, format!("registry.example/podium@{digest}"));
+        let url = Some("https://a/b.efi".to_owned());
+        let by_url = place_of(&OsImage { url, reference, ..image.clone() });
+        assert_eq!(by_url, Ok(Some(Place::Url("https://a/b.efi".to_owned()))));
+        assert!(place_of(&OsImage { reference: Some("A B".to_owned()), ..image }).is_err());
+    }
+}

@@ -1,0 +1,84 @@
+use futures::stream;
+use podium_images::{Digest, Platform};
+use podium_init::protocol::SlotsStatus;
+
+use super::super::inspect::tests::image;
+use super::*;
+
+const ROOM: u64 = 4 << 20;
+
+fn machine() -> Facts {
+    Facts {
+        name: "n1".to_owned(),
+        running: "0.1.0".parse().expect("a version"),
+        slots: SlotsStatus::default(),
+        keys: Vec::new(),
+        config: 0,
+        store: 0,
+        drivers: [].into(),
+        slot_bytes: ROOM,
+        memory_bytes: ROOM,
+        fallback: Ok(()),
+        voters: Vec::new(),
+    }
+}
+
+fn good() -> Vec<u8> {
+    let version = "0.2.0".parse().expect("a version");
+    image(&Manifest { version, architecture: Platform::host().architecture, ..Manifest::default() })
+}
+
+/// Sends these bytes in pieces for this digest, and then `end`, if it is any.
+async fn send(
+    bytes: &[u8],
+    digest: &str,
+    end: Option<io::Error>,
+) -> Result<(OsVersion, Vec<u8>), NotTaken> {
+    let folder = tempfile::tempdir().expect("a folder");
+    let pieces: Vec<_> = bytes.chunks(100_000).map(|it| Ok(Bytes::copy_from_slice(it))).collect();
+    let body = stream::iter(pieces.into_iter().chain(end.map(Err))).boxed();
+    let image = OsImage { digest: digest.to_owned(), ..OsImage::default() };
+    let expected = Expected { image: &image, version: Some("0.2.0"), bytes: None };
+    let taken = receive(expected, body, &machine(), folder.path()).await;
+    assert_eq!(fs::read_dir(folder.path()).expect("it").count(), 0, "nothing is left behind");
+    let (version, mut file) = taken?;
+    let mut got = Vec::new();
+    io::Read::read_to_end(&mut file, &mut got).expect("read");
+    Ok((version, got))
+}
+
+fn check_of(taken: Result<(OsVersion, Vec<u8>), NotTaken>) -> String {
+    match taken {
+        Err(NotTaken::Refused(refusals)) => refusals[0].check.clone(),
+        other => panic!("it was not refused: {:?}", other.map(|(version, _)| version)),
+    }
+}
+
+#[tokio::test]
+async fn image_is_taken_whole() {
+    let image = good();
+    let (version, got) = send(&image, Digest::of(&image).as_str(), None).await.expect("taken");
+    assert!(version.to_string() == "0.2.0" && got == image);
+}
+
+#[tokio::test]
+async fn bad_image_is_refused_although_its_head_is_good() {
+    let image = good();
+    let digest = Digest::of(&image);
+    let cut = &image[..image.len() - 1000];
+    assert_eq!(check_of(send(cut, digest.as_str(), None).await), "digest");
+    // Somebody has named the digest of the file that was cut.
+    assert_eq!(check_of(send(cut, Digest::of(cut).as_str(), None).await), "image");
+    let script = b"#!/bin/sh";
+    assert_eq!(check_of(send(script, Digest::of(script).as_str(), None).await), "image");
+    let mut long = image;
+    long.resize(ROOM as usize + 1, 0);
+    assert_eq!(check_of(send(&long, Digest::of(&long).as_str(), None).await), "room");
+}
+
+#[tokio::test]
+async fn image_that_does_not_come_is_not_refused() {
+    let image = good();
+    let broken = send(&image[..300_000], "", Some(io::Error::other("cut off"))).await;
+    assert_eq!(broken.err(), Some(NotTaken::Broken("the image did not come: cut off".to_owned())));
+}

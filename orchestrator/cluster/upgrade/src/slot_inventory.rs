@@ -1,0 +1,76 @@
+//! What is in the machine's slots, as others see it: by digests.
+
+use std::collections::BTreeMap;
+
+use podium_init::os_image::OsVersion;
+use podium_init::protocol::SlotsStatus;
+use podium_init::slots::{Partition, Slot};
+use podium_types::OsSlot;
+
+use super::inspect::{Examined, examine};
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Shelf {
+    /// What runs.
+    pub running: OsSlot,
+    /// Why that is nothing to fall back to, if it is not.
+    pub unfit: Option<String>,
+    /// What is in the other slot…
+    pub other: Option<OsSlot>,
+    /// …and why it does not run although it was to, if it was.
+    pub failed: Option<String>,
+    /// The largest image that can be put beside them.
+    pub(crate) free_bytes: u64,
+    /// The feature level of the store that all of them read; none while no slot is known.
+    pub store_level: Option<u32>,
+}
+
+/// What the files are that have been read: of their versions and lengths. Who writes one forgets what was there before.
+pub(crate) type Known = BTreeMap<(OsVersion, u32), Examined>;
+
+/// Looks at the slots. Blocks while it reads what is not known.
+pub(crate) fn look(status: &SlotsStatus, running: OsVersion, known: &mut Known) -> Shelf {
+    let version = running.to_string();
+    let unfit = Some(format!("{version} is not in a slot"));
+    let running_slot = OsSlot { version, blessed: status.blessed, ..OsSlot::default() };
+    let mut shelf = Shelf { running: running_slot, unfit, ..Shelf::default() };
+    let Some(path) = &status.partition else { return shelf };
+    let partition = match Partition::open(path) {
+        Ok(partition) => partition,
+        Err(error) => {
+            shelf.unfit = Some(format!("{:#}", anyhow::Error::from(error)));
+            return shelf;
+        }
+    };
+    shelf.free_bytes = partition.free_bytes();
+    for slot in partition.slots() {
+        let Examined { digest, damage, store_level } = known
+            .entry((slot.version, slot.bytes))
+            .or_insert_with(|| read(&partition, slot))
+            .clone();
+        shelf.store_level = shelf.store_level.into_iter().chain([store_level]).min();
+        if slot.version == running {
+            let on_trial = (!status.blessed).then(|| format!("{running} is not blessed yet"));
+            shelf.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
+            shelf.running.digest = digest;
+        } else {
+            // There is one, or after a power cut two, of which the later is the newer.
+            let (version, blessed) = (slot.version.to_string(), slot.tries.is_none());
+            shelf.other = Some(OsSlot { version, digest, blessed });
+            let told = status.other.as_ref().filter(|other| other.version == slot.version);
+            shelf.failed = told.and_then(|other| other.failed.clone());
+        }
+    }
+    shelf
+}
+
+fn read(partition: &Partition, slot: &Slot) -> Examined {
+    let examined = partition.read(slot.version).map_err(anyhow::Error::from);
+    let examined = examined.and_then(|file| Ok(examine(file)?));
+    examined.unwrap_or_else(|error| Examined {
+        digest: String::new(),
+        store_level: 0,
+        damage: Some(format!("it cannot be read: {error:#}")),
+    })
+}

@@ -1,0 +1,138 @@
+//! The cluster's names, as this node answers them: Services, EndpointSlices, ranges and StubDomains of its own copy of the store.
+//!
+//! It has a watch of its own, so no name waits for the kernel's tables, nor for another node.
+//!
+//! Deliberately elsewhere: what the names are, and the protocol (`podium_dns`); what a pod's resolver is told (`podium_agent`).
+
+mod index;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_dns::{Names, Observed, Server, Upstreams, Zone};
+use podium_link::Cidr;
+use podium_node_common::quarantine;
+use podium_store::{Revision, StoreHandle};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr::POD_CIDR;
+use podium_types::kinds::podium::stub_domain;
+use podium_types::object::{annotation, list_at};
+use podium_uplink::follow::{Follower, Id, take};
+use serde_json::Value;
+use tokio::sync::watch;
+
+use self::index::Catalogue;
+use crate::ip_families;
+
+const DOMAIN: &str = "cluster.local";
+const PORT: u16 = 53;
+/// An address that is taken may be free soon: an earlier node is ending.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Serves names at the cluster's DNS address from now on, and tells `observed` how that goes. `pods`: the range of all nodes' pods.
+pub fn start(
+    store: Arc<dyn StoreHandle>,
+    (address, pods): (Ipv4Addr, Cidr),
+    nameservers: watch::Receiver<Vec<IpAddr>>,
+    observed: Arc<Observed>,
+) {
+    let names = Names::new(Zone::new(DOMAIN, &[address.into()]), observed);
+    tokio::spawn(keep(store, names.clone(), pods, nameservers));
+    tokio::spawn(serve(SocketAddr::from((address, PORT)), names));
+}
+
+/// Keeps the zone and the upstreams as the store and the machine say.
+async fn keep(
+    store: Arc<dyn StoreHandle>,
+    names: Names,
+    pods: Cidr,
+    mut nameservers: watch::Receiver<Vec<IpAddr>>,
+) -> ! {
+    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+    let mut services = follow(resources::SERVICES);
+    let mut slices = follow(resources::ENDPOINT_SLICES);
+    let mut ranges = follow(resources::SERVICE_CIDRS);
+    let mut networks_of_pods = follow(resources::POD_NETWORKS);
+    let mut stubs = follow(resources::STUB_DOMAINS);
+    let (mut catalogue, mut known_ranges, mut known_stubs) =
+        (Catalogue::default(), BTreeMap::new(), BTreeMap::new());
+    names.forward_to(&upstreams(&nameservers.borrow_and_update(), &known_stubs));
+    let (mut first, mut is_whole) = (Revision::ZERO, false);
+    loop {
+        tokio::select! {
+            news = services.next() => rename(&catalogue.take_services(&news), &catalogue, &names),
+            news = slices.next() => rename(&catalogue.take_slices(&news), &catalogue, &names),
+            news = ranges.next() => {
+                take(&mut known_ranges, &news, |it: Value| networks(&it));
+                claim_ranges(&known_ranges, ip_families::network(&store.local(), pods), &names);
+            }
+            _ = networks_of_pods.next() => {
+                claim_ranges(&known_ranges, ip_families::network(&store.local(), pods), &names);
+            }
+            news = stubs.next() => {
+                take(&mut known_stubs, &news, |it: Value| stub_domain::nameservers(&it));
+                names.forward_to(&upstreams(&nameservers.borrow(), &known_stubs));
+            }
+            Ok(()) = nameservers.changed() => {
+                names.forward_to(&upstreams(&nameservers.borrow_and_update(), &known_stubs));
+            }
+            () = tokio::time::sleep(RETRY), if !is_whole => {}
+        }
+        // A worker has nothing until a voter has told it the whole.
+        if first == Revision::ZERO {
+            first = store.local().revision();
+        }
+        if !is_whole
+            && first > Revision::ZERO
+            && services.progress().min(slices.progress()) >= first
+        {
+            names.zone().set_whole();
+            is_whole = true;
+        }
+    }
+}
+
+/// Addresses of these are asked of nobody else.
+fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &Names) {
+    let all = known.values().flatten().chain([&pods]);
+    names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
+}
+
+fn rename(touched: &BTreeSet<Id>, catalogue: &Catalogue, names: &Names) {
+    for id in touched {
+        let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
+        match quarantine::attempt("dns", key, || catalogue.names(id)).flatten() {
+            Some(service) => names.zone().replace(service),
+            None => names.zone().remove(&id.0, &id.1),
+        }
+    }
+}
+
+/// Those of a ServiceCIDR, of either family, and what it says of pods.
+fn networks(range: &Value) -> Vec<Cidr> {
+    let services = list_at(range, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
+    services.chain(annotation(range, POD_CIDR)).filter_map(|it| it.parse().ok()).collect()
+}
+
+fn upstreams(machine: &[IpAddr], stubs: &BTreeMap<Id, Vec<SocketAddr>>) -> Upstreams {
+    Upstreams {
+        machine: machine.iter().map(|server| SocketAddr::new(*server, PORT)).collect(),
+        stubs: stubs.iter().map(|((_, domain), all)| (domain.clone(), all.clone())).collect(),
+    }
+}
+
+async fn serve(address: SocketAddr, names: Names) -> ! {
+    loop {
+        let served = async { Server::bind(&[address], names.clone()).await?.run().await };
+        if let Err(error) = served.await {
+            tracing::error!("{:#}", anyhow::Error::from(error));
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

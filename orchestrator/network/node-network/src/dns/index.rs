@@ -1,0 +1,167 @@
+//! Services and EndpointSlices, as far as they make names: pure. No more of them is read, and no more kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use podium_dns::{Backend, Port, Service, ServiceKind};
+use podium_uplink::follow::{Id, News, with_gone};
+use serde::Deserialize;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Catalogue {
+    /// What each service stands for, and its ports.
+    services: BTreeMap<Id, (ServiceKind, Vec<Port>)>,
+    /// The ready endpoints, by their service and the name of their slice.
+    backends: BTreeMap<(Id, String), Vec<Backend>>,
+    /// Which service a slice belongs to.
+    owners: BTreeMap<Id, String>,
+}
+
+impl Catalogue {
+    /// Returns the services whose names may have changed.
+    pub(super) fn take_services(&mut self, news: &News) -> BTreeSet<Id> {
+        let mut touched = BTreeSet::new();
+        for (id, service) in with_gone::<StoredService>(news, self.services.keys()) {
+            match service.map(|it| it.spec.read()) {
+                Some(service) => drop(self.services.insert(id.clone(), service)),
+                None => drop(self.services.remove(&id)),
+            }
+            touched.insert(id);
+        }
+        touched
+    }
+
+    /// Returns the services whose names may have changed.
+    pub(super) fn take_slices(&mut self, news: &News) -> BTreeSet<Id> {
+        let mut touched = BTreeSet::new();
+        for (id, slice) in with_gone::<StoredSlice>(news, self.owners.keys()) {
+            if let Some(before) = self.owners.remove(&id) {
+                let service = (id.0.clone(), before);
+                self.backends.remove(&(service.clone(), id.1.clone()));
+                touched.insert(service);
+            }
+            let Some(slice) = slice else { continue };
+            let Some(owner) = slice.owner() else { continue };
+            let service = (id.0.clone(), owner.clone());
+            self.backends.insert((service.clone(), id.1.clone()), slice.ready());
+            self.owners.insert(id, owner);
+            touched.insert(service);
+        }
+        touched
+    }
+
+    /// `None`: there is no such service.
+    pub(super) fn names(&self, id: &Id) -> Option<Service> {
+        let (kind, ports) = self.services.get(id)?.clone();
+        let slices = self.backends.range((id.clone(), String::new())..);
+        let slices = slices.take_while(|((service, _), _)| service == id);
+        let backends = slices.flat_map(|(_, backends)| backends).cloned().collect();
+        Some(Service { namespace: id.0.clone(), name: id.1.clone(), kind, ports, backends })
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredService {
+    spec: Spec,
+}
+
+#[derive(Deserialize)]
+struct Spec {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    #[serde(rename = "clusterIP")]
+    address: Option<String>,
+    #[serde(rename = "clusterIPs")]
+    addresses: Option<Vec<String>>,
+    #[serde(rename = "externalName")]
+    external_name: Option<String>,
+    ports: Option<Vec<StoredPort>>,
+}
+
+impl Spec {
+    fn read(self) -> (ServiceKind, Vec<Port>) {
+        let all = self.addresses.iter().flatten().chain(&self.address);
+        let addresses: BTreeSet<_> = all.filter_map(|address| address.parse().ok()).collect();
+        let kind = match self.external_name {
+            Some(name) if self.kind.as_deref() == Some("ExternalName") => {
+                ServiceKind::External(name)
+            }
+            _ if addresses.is_empty() => ServiceKind::Headless,
+            _ => ServiceKind::Cluster(addresses.into_iter().collect()),
+        };
+        (kind, self.ports.iter().flatten().filter_map(StoredPort::read).collect())
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredPort {
+    name: Option<String>,
+    protocol: Option<String>,
+    port: Option<i64>,
+}
+
+impl StoredPort {
+    fn read(&self) -> Option<Port> {
+        let protocol = match self.protocol.as_deref() {
+            None | Some("TCP") => "tcp",
+            Some("UDP") => "udp",
+            Some("SCTP") => "sctp",
+            Some(_) => return None,
+        };
+        let port = u16::try_from(self.port?).ok()?;
+        Some(Port { name: self.name.clone().unwrap_or_default(), protocol, port })
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredSlice {
+    metadata: Metadata,
+    endpoints: Option<Vec<Endpoint>>,
+    ports: Option<Vec<StoredPort>>,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    labels: Option<Labels>,
+}
+
+#[derive(Deserialize)]
+struct Labels {
+    #[serde(rename = "kubernetes.io/service-name")]
+    service: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Endpoint {
+    addresses: Vec<String>,
+    hostname: Option<String>,
+    conditions: Option<Conditions>,
+}
+
+#[derive(Deserialize)]
+struct Conditions {
+    ready: Option<bool>,
+}
+
+impl StoredSlice {
+    fn owner(&self) -> Option<String> {
+        self.metadata.labels.as_ref()?.service.clone()
+    }
+
+    /// Unknown counts as ready (discovery/v1, EndpointConditions); so are all of a service that publishes those that are not.
+    fn ready(&self) -> Vec<Backend> {
+        let ports: Arc<[Port]> = self.ports.iter().flatten().filter_map(StoredPort::read).collect();
+        let mut backends = Vec::new();
+        for endpoint in self.endpoints.iter().flatten() {
+            if endpoint.conditions.as_ref().is_some_and(|it| it.ready == Some(false)) {
+                continue;
+            }
+            for address in endpoint.addresses.iter().filter_map(|it| it.parse().ok()) {
+                let hostname = endpoint.hostname.clone();
+                backends.push(Backend { address, hostname, ports: Arc::clone(&ports) });
+            }
+        }
+        backends
+    }
+}

@@ -1,0 +1,184 @@
+//! Ingresses and Gateways, served: every node translates them and tells its own process; the one that leads says how they stand.
+//!
+//! ```text
+//!  store ──► podium_routes ──► table, endpoints ──► process ──► Progress: what has left is out of the gateway too
+//!                  └─► statuses, Events ──► leader
+//! ```
+//!
+//! While Podium has nothing to serve, five kinds are watched and nothing else is there. Otherwise all of the store is, and the cluster is
+//! translated again when something changes that was read for it; an EndpointSlice changes its backends alone.
+
+mod panic_containment;
+pub mod process;
+pub mod status_writer;
+mod store_reader;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::future::select_all;
+use podium_api::seams::Clock;
+use podium_gateway::table::{Endpoints, Table};
+use podium_gateway_routes::{Checked, ServicePort, Translation, translate};
+use podium_node_common::quarantine;
+use podium_store::{Standing, StoreHandle};
+use podium_types::ObjectKey;
+use podium_types::gateway::{CHARTERING, WITH_SECRETS};
+use podium_uplink::follow::{Follower, News};
+use podium_uplink::withdrawal::Progress;
+
+use process::Process;
+use status_writer::Leader;
+use store_reader::{Read, Reading, Slices};
+
+/// All objects.
+const ROOT: &str = "/registry/";
+
+/// See the module.
+pub struct Gateway {
+    pub store: Arc<dyn StoreHandle>,
+    pub clock: Arc<dyn Clock>,
+    pub progress: Arc<Progress>,
+    pub process: Process,
+    /// None on a worker.
+    pub leader: Option<Leader>,
+}
+
+/// What is kept of a translation.
+#[derive(Default)]
+struct Served {
+    is_in_use: bool,
+    backends: BTreeMap<String, ServicePort>,
+    read: Read,
+    checked: Checked,
+}
+
+impl Gateway {
+    /// Never returns.
+    pub async fn run(mut self) -> ! {
+        // Until then the store here may be older than the table of a process that an earlier node has left.
+        self.progress.first_programmed().await;
+        self.process.adopt().await;
+        loop {
+            self.rest().await;
+            self.progress.routed(0);
+            self.serve().await;
+        }
+    }
+
+    /// Returns when there is something to serve.
+    async fn rest(&mut self) {
+        let follow = |of| Follower::new(Arc::clone(&self.store), ObjectKey::prefix(of, None));
+        let kinds = (WITH_SECRETS, CHARTERING);
+        let mut kinds: Vec<Follower> = kinds.0.iter().chain(&kinds.1).map(follow).collect();
+        loop {
+            let standing = self.store.standing();
+            let (served, _) = self.translate(Checked::default(), standing).await;
+            if served.is_in_use {
+                return;
+            }
+            self.process.serve(Table::default(), Endpoints::new()).await;
+            self.progress.routed(u64::MAX);
+            tokio::select! {
+                _ = select_all(kinds.iter_mut().map(|kind| kind.next().boxed())) => {}
+                () = is_due(&*self.store, self.leader.as_ref(), standing) => {}
+            }
+        }
+    }
+
+    /// Returns when there is nothing any more.
+    async fn serve(&mut self) {
+        let mut all = Follower::new(Arc::clone(&self.store), ROOT.to_owned());
+        let (mut served, mut slices) = (Served::default(), Slices::default());
+        let (mut news, mut standing) = (Some(all.next().await), self.store.standing());
+        loop {
+            let revision = all.progress();
+            let touched = news.as_ref().map(|news| slices.observe(news)).unwrap_or_default();
+            let is_stale = match &news {
+                Some(News::Changes(events)) => {
+                    events.iter().any(|it| served.read.includes(&it.key))
+                }
+                Some(News::All(_)) | None => true,
+            };
+            if is_stale {
+                standing = self.store.standing();
+                let table;
+                (served, table) = self.translate(served.checked, standing).await;
+                if !served.is_in_use {
+                    return;
+                }
+                let endpoints = self.endpoints(&served, &slices, |_| true);
+                self.process.serve(table, endpoints).await;
+            } else if !touched.is_empty() {
+                let endpoints = self.endpoints(&served, &slices, |it| touched.contains(it));
+                self.process.place(endpoints).await;
+            }
+            self.progress.routed(revision.0);
+            news = loop {
+                tokio::select! {
+                    news = all.next() => break Some(news),
+                    () = is_due(&*self.store, self.leader.as_ref(), standing) => break None,
+                    () = self.process.is_missing() => {}
+                }
+                self.process.revive().await;
+            };
+        }
+    }
+
+    /// Aside, as it reads all routes and may check keys. What the leader is to write is handed to it.
+    async fn translate(&self, mut checked: Checked, standing: Standing) -> (Served, Table) {
+        let (view, now) = (self.store.local(), self.clock.now().wall);
+        let leader = self.leader.clone().filter(|_| standing.leads);
+        let work = move || {
+            let (served, table, plan) = panic_containment::isolate(&view, |hidden| {
+                let reading = Reading::new(&view, None).without(hidden);
+                // A panic drops the cache, which may be half updated.
+                let mut cache = std::mem::take(&mut checked);
+                let Translation { table, backends, is_in_use, findings } =
+                    translate(&reading, &mut cache);
+                let plan = leader.is_some().then(|| findings.plan(&reading, now));
+                (
+                    Served { is_in_use, backends, read: reading.into_read(), checked: cache },
+                    table,
+                    plan,
+                )
+            });
+            if let Some((leader, plan)) = leader.zip(plan) {
+                leader.carry_out(plan);
+            }
+            (served, table)
+        };
+        match tokio::task::spawn_blocking(work).await {
+            Ok(translated) => translated,
+            // The node ends.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    fn endpoints(
+        &self,
+        served: &Served,
+        slices: &Slices,
+        of: impl Fn(&ObjectKey) -> bool,
+    ) -> Endpoints {
+        let view = self.store.local();
+        let reading = Reading::new(&view, Some(slices));
+        let chosen = served.backends.iter().filter(|(_, port)| of(&port.service));
+        let endpoints = |port: &ServicePort| {
+            quarantine::attempt(panic_containment::COMPONENT, port.service.clone(), || {
+                port.endpoints(&reading)
+            })
+        };
+        chosen.map(|(name, port)| (name.clone(), endpoints(port).unwrap_or_default())).collect()
+    }
+}
+
+/// Returns when statuses are to be planned though no object has changed.
+async fn is_due(store: &dyn StoreHandle, leader: Option<&Leader>, standing: Standing) {
+    let Some(leader) = leader else { return std::future::pending().await };
+    tokio::select! {
+        _ = store.standing_other_than(standing) => {}
+        () = leader.has_failed() => {}
+    }
+}

@@ -1,0 +1,80 @@
+//! Panic containment for route translation. It reads all routes at once, so the object that causes a panic is found by bisection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use podium_node_common::quarantine;
+use podium_store::{Revision, View};
+use podium_types::ObjectKey;
+use podium_types::containment::{Panic, contain};
+use podium_types::gateway::{GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
+use podium_types::kind::resources::INGRESSES;
+
+pub(super) const COMPONENT: &str = "gateway";
+
+type Keys = BTreeSet<Arc<str>>;
+
+/// The objects that the last translation left out.
+static OMITTED: Mutex<Keys> = Mutex::new(Keys::new());
+
+/// Calls `translate` with the keys to leave out until it does not panic, and quarantines those objects.
+pub(super) fn isolate<T>(view: &View, translate: impl FnMut(Keys) -> T) -> T {
+    // Gateways first: a route has no effect without its Gateway, which would otherwise get the blame.
+    let kinds = [GATEWAYS, INGRESSES, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES];
+    let of_kind = |kind| {
+        let prefix = ObjectKey::prefix(&kind, None);
+        let by_age: BTreeSet<(Revision, Arc<str>)> =
+            view.range(&prefix).map(|it| (it.mod_revision, Arc::clone(&it.key))).collect();
+        by_age.into_iter().map(|(_, key)| key)
+    };
+    let (result, culprits) = bisect(kinds.into_iter().flat_map(of_kind).collect(), translate);
+    let mut omitted = OMITTED.lock().unwrap_or_else(PoisonError::into_inner);
+    for key in omitted.iter().chain(culprits.keys()) {
+        if let Some(object) = ObjectKey::parse(key) {
+            quarantine::set(COMPONENT, object, culprits.get(key).cloned());
+        }
+    }
+    *omitted = culprits.into_keys().collect();
+    result
+}
+
+/// Of objects that panic only together, the last in `suspects` is left out. A panic without any suspect is not contained.
+fn bisect<T>(
+    mut suspects: Vec<Arc<str>>,
+    mut translate: impl FnMut(Keys) -> T,
+) -> (T, BTreeMap<Arc<str>, Panic>) {
+    let mut culprits = BTreeMap::new();
+    loop {
+        let mut without = |more: &[Arc<str>]| {
+            contain(COMPONENT, || translate(culprits.keys().chain(more).cloned().collect()))
+        };
+        let panic = match without(&[]) {
+            Ok(result) => return (result, culprits),
+            Err(panic) => panic,
+        };
+        let lengths: Vec<usize> = (0..suspects.len()).collect();
+        let shortest_failing = lengths.partition_point(|kept| without(&suspects[*kept..]).is_ok());
+        let Some(culprit) = shortest_failing.checked_sub(1) else { panic.resume() };
+        culprits.insert(suspects.remove(culprit), panic);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bisection_omits_only_the_objects_that_panic() {
+        podium_types::containment::enable();
+        let suspects = ["a", "b", "c", "d", "e"].map(Arc::from).into();
+        let (hidden, culprits) = bisect(suspects, |hidden| {
+            assert!(
+                hidden.contains("a") && (hidden.contains("c") || hidden.contains("e")),
+                "injected"
+            );
+            hidden
+        });
+        assert_eq!(hidden, ["a", "e"].map(Arc::from).into());
+        assert!(culprits.keys().eq(&hidden));
+    }
+}

@@ -1,0 +1,169 @@
+//! The store as translation reads it, and what it has read: only a change of that can change the table.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use podium_gateway_routes::Cluster;
+use podium_store::{Record, View};
+use podium_types::kind::resources::{ENDPOINT_SLICES, SERVICES};
+use podium_types::{GroupResource, ObjectKey, object};
+use podium_uplink::follow::News;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// Keys of the store, whether there was an object or not.
+#[derive(Debug, Default)]
+pub(super) struct Read {
+    keys: BTreeSet<String>,
+    prefixes: BTreeSet<String>,
+}
+
+impl Read {
+    pub(super) fn includes(&self, key: &str) -> bool {
+        self.keys.contains(key) || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+}
+
+/// See the module.
+pub(super) struct Reading<'a> {
+    view: &'a View,
+    slices: Option<&'a Slices>,
+    read: RefCell<Read>,
+    /// Keys that lists omit.
+    hidden: BTreeSet<Arc<str>>,
+}
+
+impl<'a> Reading<'a> {
+    /// A table is made without slices.
+    pub(super) fn new(view: &'a View, slices: Option<&'a Slices>) -> Self {
+        Self { view, slices, read: RefCell::default(), hidden: BTreeSet::new() }
+    }
+
+    pub(super) fn without(self, hidden: BTreeSet<Arc<str>>) -> Self {
+        Self { hidden, ..self }
+    }
+
+    pub(super) fn into_read(self) -> Read {
+        self.read.into_inner()
+    }
+}
+
+fn parse(record: &Arc<Record>) -> Option<Value> {
+    let mut object = serde_json::from_slice(&record.value).ok()?;
+    object::set_resource_version(&mut object, Some(record.mod_revision.0));
+    Some(object)
+}
+
+impl Cluster for Reading<'_> {
+    fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value> {
+        let prefix = ObjectKey::prefix(resource, namespace);
+        let records = self.view.range(&prefix).filter(|it| !self.hidden.contains(&it.key));
+        let all = records.filter_map(parse).collect();
+        self.read.borrow_mut().prefixes.insert(prefix);
+        all
+    }
+
+    fn get(&self, key: &ObjectKey) -> Option<Value> {
+        let key = key.storage_key();
+        let object = self.view.get(&key).and_then(parse);
+        self.read.borrow_mut().keys.insert(key);
+        object
+    }
+
+    fn slices(&self, service: &ObjectKey) -> Vec<Value> {
+        let keys = self.slices.and_then(|slices| slices.0.get(service)).into_iter().flatten();
+        keys.filter_map(|key| parse(self.view.get(key)?)).collect()
+    }
+}
+
+/// The keys of the EndpointSlices of each Service.
+#[derive(Debug, Default)]
+pub(super) struct Slices(BTreeMap<ObjectKey, BTreeSet<Arc<str>>>);
+
+impl Slices {
+    /// Gives the Services whose slices have changed, unless all is news.
+    pub(super) fn observe(&mut self, news: &News) -> BTreeSet<ObjectKey> {
+        let (prefix, mut touched) = (ObjectKey::prefix(&ENDPOINT_SLICES, None), BTreeSet::new());
+        match news {
+            News::All(records) => {
+                self.0.clear();
+                for record in records.iter().filter(|it| it.key.starts_with(&prefix)) {
+                    self.add(record);
+                }
+            }
+            News::Changes(events) => {
+                for event in events.iter().filter(|it| it.key.starts_with(&prefix)) {
+                    touched.extend(event.previous.as_deref().and_then(|it| self.remove(it)));
+                    touched.extend(event.record.as_deref().and_then(|it| self.add(it)));
+                }
+            }
+        }
+        touched
+    }
+
+    fn add(&mut self, slice: &Record) -> Option<ObjectKey> {
+        let service = service_of(slice)?;
+        self.0.entry(service.clone()).or_default().insert(Arc::clone(&slice.key));
+        Some(service)
+    }
+
+    fn remove(&mut self, slice: &Record) -> Option<ObjectKey> {
+        let service = service_of(slice)?;
+        let keys = self.0.get_mut(&service)?;
+        keys.remove(&slice.key);
+        if keys.is_empty() {
+            self.0.remove(&service);
+        }
+        Some(service)
+    }
+}
+
+fn service_of(slice: &Record) -> Option<ObjectKey> {
+    #[derive(Deserialize)]
+    struct Head {
+        metadata: Value,
+    }
+    let Head { metadata } = serde_json::from_slice(&slice.value).ok()?;
+    let name = metadata["labels"]["kubernetes.io/service-name"].as_str()?;
+    Some(ObjectKey::new(SERVICES, metadata["namespace"].as_str()?, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{EphemeralStore, Operation, StoreHandle, Transaction, TransactionId};
+    use serde_json::json;
+
+    use super::*;
+    use podium_uplink::follow::Follower;
+
+    #[tokio::test]
+    async fn a_slice_is_found_by_the_service_that_it_names_now() {
+        let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+        let put = async |number, key: &str, value: String| {
+            let operations = vec![Operation::Put { key: key.into(), value: value.into() }];
+            let id = TransactionId(number);
+            let transaction = Transaction { id, guards: Vec::new(), operations };
+            store.submit(transaction).await.expect("written");
+        };
+        // A follower says nothing of a store that nobody has written to.
+        put(3, "/other", String::new()).await;
+        let (mut all, mut slices) =
+            (Follower::new(Arc::clone(&store), String::new()), Slices::default());
+        slices.observe(&all.next().await);
+        let [a, b] = ["a", "b"].map(|name| ObjectKey::new(SERVICES, "shop", name));
+        for (number, service, touched) in [(1, &a, 1), (2, &b, 2)] {
+            let labels = json!({"kubernetes.io/service-name": service.name});
+            let value = json!({"metadata": {"namespace": "shop", "labels": labels}}).to_string();
+            let key = ObjectKey::new(ENDPOINT_SLICES, "shop", "one").storage_key();
+            put(number, &key, value).await;
+            assert_eq!(slices.observe(&all.next().await).len(), touched);
+        }
+        let view = store.local();
+        let reading = Reading::new(&view, Some(&slices));
+        assert_eq!((reading.slices(&a).len(), reading.slices(&b).len()), (0, 1));
+        assert_eq!(reading.get(&a), None);
+        let read = reading.into_read();
+        assert!(read.includes(&a.storage_key()) && !read.includes(&b.storage_key()));
+    }
+}

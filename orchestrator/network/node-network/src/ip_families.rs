@@ -1,0 +1,137 @@
+//! The cluster's ranges of addresses in both families, as they are while it runs.
+//!
+//! IPv4 is the config's, until a PodNetwork gives pods more. IPv6 comes with a ServiceCIDR that says which addresses pods get, and never goes; each node's part and each
+//! pod's address in it is the twin of that in IPv4, so nothing has to be given out or written down for it.
+
+use std::sync::Arc;
+
+use podium_dataplane::FamilyConfig;
+use podium_link::Cidr;
+use podium_store::{StoreHandle, View};
+use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr;
+use podium_types::kinds::podium::pod_network;
+use podium_types::{ObjectKey, cidr};
+use podium_uplink::follow::Follower;
+use serde_json::Value;
+use tokio::sync::watch;
+
+/// Ranges of both families, those of IPv4 first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Families {
+    pub cluster_pods: Vec<Cidr>,
+    pub node_pods: Vec<Cidr>,
+    /// The config's, and those of all ServiceCIDRs.
+    pub services: Vec<Cidr>,
+}
+
+impl Families {
+    /// Whether they have each family that the cluster has in this view, and all its pods' addresses.
+    pub(crate) fn have_all_of(&self, view: &View) -> bool {
+        let has_families = match self.node_pods[..] {
+            [ipv4] => ipv6(view, ipv4).is_none(),
+            _ => true,
+        };
+        has_families && self.cluster_pods.first().is_none_or(|it| network(view, *it) == *it)
+    }
+
+    fn seen(ipv4: FamilyConfig, view: &View) -> Self {
+        let cluster_pods = network(view, ipv4.cluster_pods);
+        Self::of(FamilyConfig { cluster_pods, ..ipv4 }, &objects(view))
+    }
+
+    fn of(ipv4: FamilyConfig, objects: &[Value]) -> Self {
+        let both = || std::iter::once(ipv4).chain(ipv6_of(objects, ipv4.node_pods));
+        let ranges = objects.iter().flat_map(service_cidr::ranges).map(as_link);
+        let mut services: Vec<Cidr> = ranges.chain([ipv4.services]).collect();
+        services.sort_unstable();
+        services.dedup();
+        Self {
+            cluster_pods: both().map(|it| it.cluster_pods).collect(),
+            node_pods: both().map(|it| it.node_pods).collect(),
+            services,
+        }
+    }
+}
+
+/// The receiver has the ranges that there are now, and then every change.
+pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receiver<Families> {
+    let (sender, receiver) = watch::channel(Families::seen(ipv4, &store.local()));
+    let mut ranges = Follower::new(Arc::clone(&store), prefix());
+    let mut networks =
+        Follower::new(Arc::clone(&store), ObjectKey::prefix(&resources::POD_NETWORKS, None));
+    tokio::spawn(async move {
+        while !sender.is_closed() {
+            tokio::select! {
+                _ = ranges.next() => {}
+                _ = networks.next() => {}
+            }
+            let now = Families::seen(ipv4, &store.local());
+            sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
+        }
+    });
+    receiver
+}
+
+/// All pod addresses in IPv4, in a cluster that is known to have these. For who must not be behind the store.
+pub(crate) fn network(view: &View, known: Cidr) -> Cidr {
+    let stored = view.get(&pod_network::key().storage_key()).map(|record| &record.value[..]);
+    as_link(pod_network::in_force(cidr::Cidr::new(known.address, known.prefix_length), stored))
+}
+
+/// What IPv6 is to the node that has this part of the pod addresses in IPv4, if the cluster has it. For who must not be behind the
+/// store, as a receiver of [`follow`] may be.
+pub(crate) fn ipv6(view: &View, node_pods: Cidr) -> Option<FamilyConfig> {
+    ipv6_of(&objects(view), node_pods)
+}
+
+fn ipv6_of(objects: &[Value], node_pods: Cidr) -> Option<FamilyConfig> {
+    objects.iter().find_map(|object| {
+        let cluster_pods = as_link(service_cidr::pod_range(object)?);
+        let services = as_link(service_cidr::ranges(object).find(|range| range.is_ipv6())?);
+        let node_pods = cluster_pods.twin(node_pods)?;
+        Some(FamilyConfig { node_pods, cluster_pods, services, dns: None })
+    })
+}
+
+fn prefix() -> String {
+    ObjectKey::prefix(&resources::SERVICE_CIDRS, None)
+}
+
+fn objects(view: &View) -> Vec<Value> {
+    view.range(&prefix()).filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
+}
+
+fn as_link(range: cidr::Cidr) -> Cidr {
+    Cidr::new(range.base(), range.prefix())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ipv6_comes_with_the_range_that_says_what_pods_get() {
+        let cidr = |text: &str| text.parse::<Cidr>().expect(text);
+        let ipv4 = FamilyConfig {
+            node_pods: cidr("10.244.1.0/24"),
+            cluster_pods: cidr("10.244.0.0/16"),
+            services: cidr("10.96.0.0/16"),
+            dns: None,
+        };
+        let mut objects = vec![json!({"spec": {"cidrs": ["10.96.0.0/16"]}})];
+        assert_eq!(Families::of(ipv4, &objects).node_pods, [ipv4.node_pods]);
+        objects.push(json!({
+            "metadata": {"annotations": {"podium.dev/pod-cidr": "fd00:244::/64"}},
+            "spec": {"cidrs": ["fd00:96::/112"]},
+        }));
+        let expected = Families {
+            cluster_pods: vec![ipv4.cluster_pods, cidr("fd00:244::/64")],
+            node_pods: vec![ipv4.node_pods, cidr("fd00:244::af4:100/120")],
+            services: vec![ipv4.services, cidr("fd00:96::/112")],
+        };
+        assert_eq!(Families::of(ipv4, &objects), expected);
+    }
+}

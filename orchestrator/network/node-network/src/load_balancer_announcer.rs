@@ -1,0 +1,252 @@
+//! This node's part in load balancers: it offers its links and its sessions with routers to the leader, and announces the addresses that
+//! it is chosen for.
+//!
+//! While the cluster has no Announcement and no BGPPeer, this is three watches: no timer, no socket and no offer.
+//!
+//! Deliberately elsewhere: who is chosen (`podium_controllers::balancer`), the protocols (`podium_announce`), and where the packets go
+//! ([`crate::service_proxy`]).
+
+mod bgp_sessions;
+mod fencing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Fuse, FusedFuture as _};
+use podium_announce::link::{Drawn, LOOK, LinkError, Responder};
+use podium_announce::standing::{Standing, silence_of_most};
+use podium_api::client::SharedClient;
+use podium_link::netlink::Link;
+use podium_store::StoreHandle;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::address_pool::Announce;
+use podium_types::kinds::podium::announcement::{Announcement, AnnouncementSpec, OFFER, Offer};
+use podium_types::kinds::podium::bgp_peer::BgpPeer;
+use podium_types::{ObjectKey, Step};
+use podium_uplink::directory::Directory;
+use podium_uplink::follow::{Follower, Id, News, objects, take};
+use podium_uplink::heartbeat::Board;
+use serde_json::json;
+use tokio::sync::watch;
+
+use self::bgp_sessions::Routers;
+use self::fencing::Belief;
+
+/// The addresses that this node is chosen for.
+type Mine = BTreeMap<IpAddr, AnnouncementSpec>;
+
+/// What announcing needs.
+pub struct Announcer {
+    pub store: Arc<dyn StoreHandle>,
+    pub client: SharedClient,
+    /// The node's name, and whom it hears.
+    pub board: Arc<Board>,
+    pub directory: watch::Receiver<Directory>,
+    /// The machine's own.
+    pub addresses: watch::Receiver<Vec<IpAddr>>,
+    /// A machine that ends offers nothing.
+    pub ending: watch::Receiver<Option<Duration>>,
+    /// Told whether this node is chosen for anything.
+    pub chosen: watch::Sender<bool>,
+}
+
+/// What the store says.
+#[derive(Default)]
+struct Known {
+    /// `None` until it has said anything.
+    given: Option<BTreeMap<Id, Announcement>>,
+    peers: BTreeMap<Id, BgpPeer>,
+    node: Node,
+}
+
+/// The machine's links.
+#[derive(Default)]
+struct Kernel {
+    responder: Option<Responder>,
+    /// What it was last told, and when.
+    told: Option<(Drawn, Standing, Duration)>,
+    /// `None` until it has been looked at.
+    networks: Option<Vec<String>>,
+    /// What it has last refused; said once.
+    refusal: Option<String>,
+}
+
+impl Announcer {
+    /// Never returns.
+    pub async fn run(mut self) -> ! {
+        let follow = |prefix| Follower::new(Arc::clone(&self.store), prefix);
+        let mut given = follow(ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
+        let mut peers = follow(ObjectKey::prefix(&resources::BGP_PEERS, None));
+        let mut nodes = follow(self.key().storage_key());
+        let (began, timings) = (Instant::now(), self.board.timings());
+        let (mut known, mut kernel) = (Known::default(), Kernel::default());
+        let (mut belief, mut routers) = (Belief::new(timings), Routers::default());
+        let (mut confirming, mut offering) = (Fuse::terminated(), Fuse::terminated());
+        loop {
+            let (mine, now) = (known.mine(self.board.name()), began.elapsed());
+            let standing = belief.standing(self.silence(), now);
+            if belief.may_ask() && known.given.is_some() && confirming.is_terminated() {
+                confirming = self.confirm(&mine).fuse();
+            }
+            self.chosen.send_replace(!mine.is_empty());
+            if let Some(standing) = standing {
+                kernel.follow(drawn(&mine), standing, now).await;
+            }
+            routers.tell(&mine, standing != Some(Standing::Sure));
+            routers.follow(&known.peers, &known.node, &self.addresses.borrow());
+            let offer = self.offer(&known, &kernel, &routers);
+            let is_offered = offer == Offer::of(&known.node.metadata);
+            if !is_offered && kernel.networks.is_some() && offering.is_terminated() {
+                offering = self.write(&known.node, offer).fuse();
+            }
+            let rests = !known.is_in_use() && kernel.rests();
+            tokio::select! {
+                news = given.next() => take(known.given.get_or_insert_default(), &news, identity),
+                news = peers.next() => take(&mut known.peers, &news, identity),
+                news = nodes.next() => known.take_node(self.board.name(), &news),
+                holds = &mut confirming, if !confirming.is_terminated() => belief.answered(holds),
+                () = &mut offering, if !offering.is_terminated() => {}
+                () = routers.changed() => {}
+                Ok(()) = self.ending.changed() => {}
+                () = tokio::time::sleep(timings.beat), if !rests => {}
+            }
+        }
+    }
+
+    fn key(&self) -> ObjectKey {
+        ObjectKey::new(resources::NODES, "", self.board.name())
+    }
+
+    /// For how long most voters have not been heard.
+    fn silence(&self) -> Duration {
+        let directory = self.directory.borrow();
+        let voters = directory.iter().filter(|(_, entry)| entry.voter);
+        silence_of_most(voters.map(|(name, _)| self.board.silence_of(name)).collect())
+    }
+
+    /// Asks the voters whether these are still this node's. A no takes its time, so that they are not asked again at once.
+    fn confirm(&self, mine: &Mine) -> BoxFuture<'static, bool> {
+        let (store, client) = (Arc::clone(&self.store), Arc::clone(&self.client));
+        let (name, pause) = (json!(self.board.name()), self.board.timings().beat);
+        let keys: Vec<ObjectKey> = mine.keys().copied().map(Announcement::key).collect();
+        Box::pin(async move {
+            // A replica catches up by this. A mirror refuses, and is told the whole whenever it finds a voter.
+            let _ = store.read().await;
+            for key in &keys {
+                let given = client.get(key).await.ok().flatten().unwrap_or_default();
+                if !given["spec"]["nodes"].as_array().is_some_and(|nodes| nodes.contains(&name)) {
+                    tokio::time::sleep(pause).await;
+                    return false;
+                }
+            }
+            true
+        })
+    }
+
+    fn offer(&self, known: &Known, kernel: &Kernel, routers: &Routers) -> Option<Offer> {
+        let networks = kernel.networks.clone().unwrap_or_default();
+        (known.is_in_use() && self.ending.borrow().is_none())
+            .then(|| Offer { networks, sessions: routers.sessions() })
+    }
+
+    /// Writes the offer, and waits for the store to show it.
+    fn write(&self, node: &Node, offer: Option<Offer>) -> BoxFuture<'static, ()> {
+        let annotations = json!({OFFER: offer.map(|offer| json!(offer).to_string())});
+        let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
+        let step = Step::Patch { key: self.key(), subresource: None, patch };
+        let (client, pause) = (Arc::clone(&self.client), self.board.timings().beat);
+        let is_known = node.metadata.uid.is_some();
+        Box::pin(async move {
+            if is_known && let Err(refusal) = client.call(step).await {
+                tracing::debug!(%refusal, "what this node can announce is not on record yet");
+            }
+            tokio::time::sleep(pause).await;
+        })
+    }
+}
+
+impl Known {
+    fn is_in_use(&self) -> bool {
+        !self.peers.is_empty() || self.given.as_ref().is_some_and(|given| !given.is_empty())
+    }
+
+    fn mine(&self, name: &str) -> Mine {
+        let all = self.given.iter().flat_map(BTreeMap::values);
+        let mine = all.filter(|given| given.spec.nodes.iter().any(|node| node == name));
+        mine.filter_map(|given| Some((given.address()?, given.spec.clone()))).collect()
+    }
+
+    /// The news are of all nodes whose names begin with this one's.
+    fn take_node(&mut self, name: &str, news: &News) {
+        for (_, node) in objects::<Node>(news).into_iter().filter(|(id, _)| id.1 == name) {
+            self.node = node.unwrap_or_default();
+        }
+    }
+}
+
+impl Kernel {
+    /// Tells it what is new, and the same again from time to time.
+    async fn follow(&mut self, drawn: Drawn, standing: Standing, now: Duration) {
+        let is_told = |(known, of, at): &(Drawn, Standing, Duration)| {
+            *known == drawn && *of == standing && now < at.saturating_add(LOOK)
+        };
+        if self.told.as_ref().is_some_and(is_told) {
+            return;
+        }
+        self.told = Some((drawn.clone(), standing, now));
+        let responder = self.responder.take();
+        let looked = tokio::task::spawn_blocking(move || {
+            let mut responder = responder.map_or_else(|| Responder::open(is_port), Ok)?;
+            let networks = responder.look(&drawn, standing, now);
+            Ok::<_, LinkError>((responder, networks))
+        });
+        let looked = async {
+            let (responder, networks) = looked.await??;
+            self.responder = Some(responder);
+            self.networks = Some(networks?.iter().map(ToString::to_string).collect());
+            anyhow::Ok(())
+        };
+        let refusal = looked.await.err().map(|error| format!("{error:#}"));
+        if let Some(refusal) = refusal.as_ref().filter(|it| self.refusal.as_ref() != Some(*it)) {
+            tracing::error!("cannot announce the addresses of pools: {refusal}");
+        }
+        self.refusal = refusal;
+    }
+
+    /// Whether it is known to draw nothing.
+    fn rests(&self) -> bool {
+        let is_empty = |(drawn, ..): &(Drawn, Standing, Duration)| *drawn == Drawn::default();
+        self.refusal.is_none() && self.told.as_ref().is_some_and(is_empty)
+    }
+}
+
+/// The addresses of pools that are the API's, kept true.
+pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<IpAddr>> {
+    let (sender, receiver) = watch::channel(BTreeSet::new());
+    let mut follower = Follower::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
+    tokio::spawn(async move {
+        let mut given: BTreeMap<Id, Announcement> = BTreeMap::new();
+        loop {
+            take(&mut given, &follower.next().await, identity);
+            given.retain(|_, given| given.spec.service.is_none());
+            let now: BTreeSet<IpAddr> = given.values().filter_map(Announcement::address).collect();
+            sender.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+        }
+    });
+    receiver
+}
+
+fn drawn(mine: &Mine) -> Drawn {
+    let by = |way| mine.iter().filter(move |(_, it)| it.announce == way).map(|(it, _)| *it);
+    Drawn { answered: by(Announce::Link).collect(), routed: by(Announce::Bgp).collect() }
+}
+
+/// Hardware, and what PID 1 stacks on it; not the links of pods, nor tunnels.
+fn is_port(link: &Link) -> bool {
+    matches!(link.kind.as_deref(), None | Some("bond" | "vlan"))
+}

@@ -1,0 +1,226 @@
+//! The node's filter, kept as the cluster's policies and this node's pods say.
+//!
+//! ```text
+//!  NetworkPolicies, Namespaces, PodRosters, Machines ─┐
+//!  the pods that have a link here ────────────────────┴─ one view of the store ─► podium_filter ─► kernel ─► those pods may start
+//! ```
+//!
+//! An event only says "look again": all is read from one revision, so the kernel never has a mixture of two, which might allow what
+//! neither does. The view in which a pod is found has all policies that are older than the pod.
+//!
+//! A node that finds pods running touches nothing until it knows the cluster's present state: the kernel may know a later one than it.
+
+mod cache;
+pub mod drops;
+mod pod_attachment;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_dataplane::filter::{Filter, Surroundings};
+use podium_dataplane::overlay::OverlayMode;
+use podium_dataplane::{Family, node_address};
+use podium_network_policy_rules::{Closed, Compiled, Compiler, Node, RULES_MAX};
+use podium_node_common::quarantine;
+use podium_store::{StoreHandle, View};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::ingress::GATEWAY_USER_ID;
+use podium_uplink::follow::Follower;
+use tokio::sync::watch;
+
+use crate::ip_families::Families;
+use crate::overlay::caught_up;
+
+use cache::Sight;
+pub use pod_attachment::Filtered;
+
+/// The kernel's modules come while the node starts, and pods wait for this.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// A pod that has a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Attached {
+    /// Where the store has it; not known of one that an earlier node has attached.
+    key: Option<String>,
+    addresses: Vec<IpAddr>,
+}
+
+/// By the names of their links.
+type Links = BTreeMap<String, Attached>;
+
+/// What the last look has come to for each link: the addresses that are open, or why none is.
+type Standing = BTreeMap<String, Result<Vec<IpAddr>, String>>;
+
+/// What the loop needs.
+pub struct Following {
+    pub store: Arc<dyn StoreHandle>,
+    /// This node's name.
+    pub name: String,
+    pub families: watch::Receiver<Families>,
+    /// The machine's own addresses.
+    pub addresses: watch::Receiver<Vec<IpAddr>>,
+    pub dns: IpAddr,
+    pub overlay: OverlayMode,
+    /// The API's port on every node.
+    pub api_port: u16,
+}
+
+/// Keeps the kernel's filter as the store says; never returns.
+async fn run(
+    mut following: Following,
+    mut links: watch::Receiver<Links>,
+    standing: watch::Sender<Standing>,
+) -> ! {
+    let store = Arc::clone(&following.store);
+    let finds_pods = !links.borrow().is_empty();
+    if finds_pods {
+        caught_up(&*store).await;
+    }
+    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+    let (mut policies, mut rosters) =
+        (follow(resources::NETWORK_POLICIES), follow(resources::POD_ROSTERS));
+    let (mut namespaces, mut machines) =
+        (follow(resources::NAMESPACES), follow(resources::MACHINES));
+    let mut pods = follow(resources::PODS);
+    // A worker's mirror is no cluster without policies just because nobody has spoken to it yet.
+    policies.next().await;
+    // Nor one without IPv6. The ranges are followed for as long as the node runs.
+    let _ = following.families.wait_for(|known| known.have_all_of(&store.local())).await;
+    let mut keeper = Keeper::default();
+    loop {
+        let look = Look {
+            surroundings: following.surroundings(),
+            name: following.name.clone(),
+            links: links.borrow_and_update().clone(),
+            addresses: following.addresses.borrow_and_update().clone(),
+            api_port: following.api_port,
+            // Last: it must be no older than a pod that has a link.
+            view: store.local(),
+        };
+        let looked = tokio::task::spawn_blocking(move || {
+            let standing = keeper.look_contained(&look);
+            (keeper, standing)
+        });
+        let found;
+        (keeper, found) =
+            looked.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        standing.send_replace(found);
+        loop {
+            tokio::select! {
+                news = pods.next() => if !keeper.sight.minds(&news) { continue },
+                _ = policies.next() => {}
+                _ = rosters.next() => {}
+                _ = namespaces.next() => {}
+                _ = machines.next() => {}
+                Ok(()) = links.changed() => {}
+                Ok(()) = following.families.changed() => {}
+                Ok(()) = following.addresses.changed() => {}
+                () = tokio::time::sleep(RETRY), if keeper.refusal.is_some() => {}
+            }
+            break;
+        }
+    }
+}
+
+impl Following {
+    fn surroundings(&mut self) -> Surroundings {
+        let Families { cluster_pods, node_pods, services } =
+            self.families.borrow_and_update().clone();
+        let (dns, overlay) = (self.dns, self.overlay.clone());
+        Surroundings {
+            node_pods,
+            cluster_pods,
+            services,
+            dns,
+            overlay,
+            gateway_user: GATEWAY_USER_ID,
+        }
+    }
+}
+
+const COMPONENT: &str = "network-policy";
+
+/// All that one look goes by.
+struct Look {
+    view: View,
+    name: String,
+    links: Links,
+    addresses: Vec<IpAddr>,
+    surroundings: Surroundings,
+    api_port: u16,
+}
+
+/// What stays between looks.
+#[derive(Default)]
+struct Keeper {
+    sight: Sight,
+    compiler: Compiler,
+    filter: Option<Filter>,
+    /// Why the kernel is not as it should be.
+    refusal: Option<String>,
+    /// The namespaces that are known to have too many rules.
+    cut: Vec<String>,
+}
+
+impl Keeper {
+    /// After a panic the kernel keeps its rules, the caches are dropped, and no new pod starts until a pass succeeds.
+    fn look_contained(&mut self, look: &Look) -> Standing {
+        let all = ObjectKey::new(resources::NETWORK_POLICIES, "", "");
+        quarantine::attempt(COMPONENT, all, || self.look(look)).unwrap_or_else(|| {
+            let why = "NetworkPolicy enforcement panicked".to_owned();
+            *self = Self { refusal: Some(why.clone()), ..Self::default() };
+            look.links.keys().map(|link| (link.clone(), Err(why.clone()))).collect()
+        })
+    }
+
+    /// Blocks.
+    fn look(&mut self, look: &Look) -> Standing {
+        let pods = self.sight.refresh(look);
+        let own: Vec<IpAddr> =
+            look.surroundings.node_pods.iter().copied().map(node_address).collect();
+        let node =
+            Node { name: &look.name, addresses: &own, dns: look.surroundings.dns, pods: &pods };
+        let compiled = self.compiler.compile(self.sight.cluster(), node);
+        for namespace in compiled.cut.iter().filter(|it| !self.cut.contains(it)) {
+            tracing::warn!(%namespace, "the NetworkPolicies of a pod have more than {RULES_MAX} rules, or those of its namespace too many; the rest allows nothing");
+        }
+        self.cut = compiled.cut.iter().cloned().collect();
+        let refusal =
+            self.apply(&look.surroundings, &compiled).err().map(|error| format!("{error:#}"));
+        match &refusal {
+            _ if refusal == self.refusal => {}
+            Some(why) => tracing::warn!("the filter is not as it should be: {why}"),
+            None => tracing::info!("the filter is as it should be"),
+        }
+        self.refusal = refusal;
+        let standing =
+            |link: &String, attached: &Attached| match (&self.refusal, compiled.closed.get(link)) {
+                (Some(refusal), _) => Err(refusal.clone()),
+                (None, Some(Closed::Unknown)) => Err("the node does not know the pod".to_owned()),
+                (None, Some(Closed::Inherited(address))) => Err(format!(
+                    "other nodes still take its address {address} for an earlier pod's"
+                )),
+                (None, None) => Ok(attached.addresses.clone()),
+            };
+        look.links.iter().map(|(link, attached)| (link.clone(), standing(link, attached))).collect()
+    }
+
+    fn apply(&mut self, surroundings: &Surroundings, compiled: &Compiled) -> anyhow::Result<()> {
+        // After a start, the ranges of IPv6 are known a moment later than the pods that have such addresses.
+        let has_range = |it: &IpAddr| {
+            surroundings.node_pods.iter().any(|range| Family::of(range.address) == Family::of(*it))
+        };
+        anyhow::ensure!(
+            compiled.rules.pods.keys().all(has_range),
+            "the node does not know its ranges of addresses yet"
+        );
+        let filter = match &mut self.filter {
+            Some(filter) => filter,
+            none => none.insert(Filter::open()?),
+        };
+        Ok(filter.apply(surroundings, &compiled.rules)?)
+    }
+}

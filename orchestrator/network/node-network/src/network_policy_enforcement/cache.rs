@@ -1,0 +1,185 @@
+//! What the filter reads of the store. An object is read again only when it was written again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use podium_dataplane::link_name;
+use podium_network_policy::roster::PodRoster;
+use podium_network_policy::{Identity, Labels, Policy, labels_of};
+use podium_network_policy_rules::{Cluster, Named, Pod};
+use podium_node_common::quarantine;
+use podium_store::{Record, Revision, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object};
+use podium_uplink::directory;
+use podium_uplink::follow::News;
+use serde_json::Value;
+
+use super::{Attached, Links, Look};
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Sight {
+    policies: Kept<Policy>,
+    namespaces: Kept<Labels>,
+    rosters: Kept<PodRoster>,
+    /// The addresses of each, and whether it serves the API.
+    machines: Kept<(Vec<IpAddr>, bool)>,
+    /// Those of all machines.
+    addresses: Arc<BTreeSet<IpAddr>>,
+    /// This machine's among them, which it knows before the store does.
+    own: Vec<IpAddr>,
+    api: Vec<SocketAddr>,
+    /// By their links. One that is deleted while it still runs stays who it was.
+    pods: BTreeMap<String, Seen>,
+}
+
+#[derive(Default)]
+struct Seen {
+    key: Option<String>,
+    revision: Option<Revision>,
+    identity: Option<Arc<Identity>>,
+}
+
+impl Sight {
+    /// Reads what has changed, and gives the node's pods.
+    pub(super) fn refresh(&mut self, look: &Look) -> Vec<Pod> {
+        let view = &look.view;
+        let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
+        let of_cluster = |resource| ObjectKey::prefix(&resource, Some(""));
+        self.policies.refresh(view, &ObjectKey::prefix(&resources::NETWORK_POLICIES, None), |it| {
+            Some(policy(json(it)?))
+        });
+        self.namespaces
+            .refresh(view, &of_cluster(resources::NAMESPACES), |it| Some(labels_of(&json(it)?)));
+        self.rosters.refresh(view, &of_cluster(resources::POD_ROSTERS), |it| {
+            serde_json::from_slice(it).ok()
+        });
+        if self.machines.refresh(view, &of_cluster(resources::MACHINES), machine)
+            || self.own != look.addresses
+        {
+            self.own.clone_from(&look.addresses);
+            let machines = self.machines.objects.values();
+            let all = machines.clone().flat_map(|it| &it.0).chain(&self.own);
+            self.addresses = Arc::new(all.copied().collect());
+            let voters = machines.filter(|it| it.1).flat_map(|it| &it.0);
+            self.api = voters.map(|address| SocketAddr::new(*address, look.api_port)).collect();
+        }
+        self.find(view, &look.name, &look.links);
+        let pod = |(link, attached): (&String, &Attached)| Pod {
+            link: link.clone(),
+            addresses: attached.addresses.clone(),
+            identity: self.pods.get(link).and_then(|seen| seen.identity.clone()),
+        };
+        look.links.iter().map(pod).collect()
+    }
+
+    pub(super) fn cluster(&self) -> Cluster<'_> {
+        Cluster {
+            policies: &self.policies.objects,
+            namespaces: &self.namespaces.objects,
+            rosters: &self.rosters.objects,
+            machines: &self.addresses,
+            api: &self.api,
+        }
+    }
+
+    /// Whether news of pods may be of one that has a link here. A voter hears of all.
+    pub(super) fn minds(&self, news: &News) -> bool {
+        let News::Changes(events) = news else { return true };
+        let keys: BTreeSet<&str> = self.pods.values().filter_map(|it| it.key.as_deref()).collect();
+        events.iter().any(|event| keys.contains(&*event.key))
+    }
+
+    fn find(&mut self, view: &View, node: &str, links: &Links) {
+        self.pods.retain(|link, _| links.contains_key(link));
+        let is_lost =
+            links.iter().any(|(link, it)| it.key.is_none() && !self.pods.contains_key(link));
+        let mut found = if is_lost { bound_to(view, node) } else { BTreeMap::new() };
+        for (link, attached) in links {
+            let seen = self.pods.entry(link.clone()).or_default();
+            seen.key = attached.key.clone().or(seen.key.take()).or_else(|| found.remove(link));
+            let record = seen.key.as_deref().and_then(|key| view.get(key));
+            if let Some(record) = record.filter(|it| seen.revision != Some(it.mod_revision)) {
+                seen.revision = Some(record.mod_revision);
+                let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+                // Another pod may have its name by now.
+                if link_name(object::uid(&pod)) == *link {
+                    seen.identity = Some(Arc::new(Identity::of(&pod)));
+                }
+            }
+        }
+    }
+}
+
+/// Reads a NetworkPolicy. If its rules cause a panic, it still isolates its pods and allows nothing.
+fn policy(mut object: Value) -> Policy {
+    let key = object::key_of(resources::NETWORK_POLICIES, &object);
+    quarantine::attempt(super::COMPONENT, key, || Policy::of(&object)).unwrap_or_else(|| {
+        let spec = object::child_mut(object::map_of(&mut object), "spec");
+        spec.retain(|field, _| field != "ingress" && field != "egress");
+        Policy::of(&object)
+    })
+}
+
+/// The keys of a node's pods, by the names that their links have. Most pods of a large cluster need not be parsed for it.
+fn bound_to(view: &View, node: &str) -> BTreeMap<String, String> {
+    let quoted = format!("\"{node}\"");
+    let names_it =
+        |it: &&Arc<Record>| str::from_utf8(&it.value).is_ok_and(|it| it.contains(&quoted));
+    let link = |record: &Arc<Record>| {
+        let pod: Value = serde_json::from_slice(&record.value).ok()?;
+        Some((link_name(object::uid(&pod)), record.key.to_string()))
+    };
+    view.range(&ObjectKey::prefix(&resources::PODS, None))
+        .filter(names_it)
+        .filter_map(link)
+        .collect()
+}
+
+/// One that waits for approval, or was expelled, has no addresses in the cluster.
+fn machine(stored: &[u8]) -> Option<(Vec<IpAddr>, bool)> {
+    let machine = directory::member(stored)?;
+    let entry = Some(directory::entry(&machine)).filter(|entry| !entry.key.is_empty())?;
+    Some((entry.addresses, machine.status.is_some_and(|status| status.voter == Some(true))))
+}
+
+/// All objects under a prefix, by what follows it in their keys.
+struct Kept<T> {
+    objects: Named<T>,
+    revisions: BTreeMap<Arc<str>, Revision>,
+}
+
+impl<T> Default for Kept<T> {
+    fn default() -> Self {
+        Self { objects: Named::new(), revisions: BTreeMap::new() }
+    }
+}
+
+impl<T: PartialEq> Kept<T> {
+    /// Says whether one is not what it was.
+    fn refresh(&mut self, view: &View, prefix: &str, read: impl Fn(&[u8]) -> Option<T>) -> bool {
+        let (mut count, mut has_changed) = (0, false);
+        for record in view.range(prefix) {
+            count += 1;
+            let name = record.key.get(prefix.len()..).unwrap_or_default();
+            if self.revisions.get(name) == Some(&record.mod_revision) {
+                continue;
+            }
+            self.revisions.insert(name.into(), record.mod_revision);
+            let object = read(&record.value);
+            if self.objects.get(name).map(|it| &**it) != object.as_ref() {
+                has_changed = true;
+                self.objects.remove(name);
+                self.objects.extend(object.map(|it| (name.into(), Arc::new(it))));
+            }
+        }
+        if self.revisions.len() > count {
+            self.revisions.retain(|name, _| view.get(&format!("{prefix}{name}")).is_some());
+            self.objects.retain(|name, _| self.revisions.contains_key(name));
+            has_changed = true;
+        }
+        has_changed
+    }
+}

@@ -1,0 +1,41 @@
+//! What the filter has dropped, for those who ask: `machines/<name>/drops`, and a metric.
+
+use podium_api::Status;
+use podium_dataplane::filter::{self, Dropped};
+use podium_telemetry::Page;
+use serde_json::{Value, json};
+
+/// Those of the last minutes, the latest first, and how many packets it was for each reason since the machine booted.
+pub async fn show() -> Result<Value, Status> {
+    let read = tokio::task::spawn_blocking(filter::drops).await.map_err(Status::internal)?;
+    let drops = read.map_err(|error| Status::internal(format!("{:#}", anyhow::anyhow!(error))))?;
+    let totals = drops.totals.map(|(reason, packets)| (reason.as_str().to_owned(), packets.into()));
+    let recent: Vec<Value> = drops.recent.iter().map(entry).collect();
+    Ok(json!({"drops": recent, "totals": Value::Object(totals.into_iter().collect())}))
+}
+
+fn entry(dropped: &Dropped) -> Value {
+    let protocol = match dropped.protocol {
+        1 | 58 => "ICMP".to_owned(),
+        6 => "TCP".to_owned(),
+        17 => "UDP".to_owned(),
+        132 => "SCTP".to_owned(),
+        other => other.to_string(),
+    };
+    json!({
+        "source": dropped.source, "destination": dropped.destination, "protocol": protocol, "port": dropped.port,
+        "reason": dropped.reason.as_str(), "packets": dropped.packets, "secondsAgo": dropped.ago.as_secs(),
+    })
+}
+
+/// Blocks, briefly. A kernel that does not answer has no such metric.
+pub fn write(page: &mut Page) {
+    let Ok(drops) = filter::drops() else { return };
+    page.counter(
+        "podium_filter_dropped_packets_total",
+        "Packets that the node's filter has dropped, by why.",
+    );
+    for (reason, packets) in drops.totals {
+        page.count(&[("reason", reason.as_str())], packets);
+    }
+}

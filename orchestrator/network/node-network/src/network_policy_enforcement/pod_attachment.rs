@@ -1,0 +1,88 @@
+//! The pod network behind the filter: a pod has joined it when the filter knows the pod, so none of its containers runs before.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use podium_agent::{BoxFuture, NetworkError, PodNetwork, PodRef};
+use podium_dataplane::link_name;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use tokio::sync::watch;
+
+use super::{Attached, Following, Links, Standing};
+
+/// It takes milliseconds, or as long as a store without a leader takes to say so. Then the pod is told why not, and tries again.
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// See the module.
+pub struct Filtered<N> {
+    network: N,
+    links: watch::Sender<Links>,
+    standing: watch::Receiver<Standing>,
+}
+
+impl<N> Filtered<N> {
+    /// Starts the filter, with the pods that the kernel has already: their addresses by the names of their links.
+    pub fn start(
+        network: N,
+        attached: BTreeMap<String, Vec<IpAddr>>,
+        following: Following,
+    ) -> Self {
+        let found =
+            attached.into_iter().map(|(link, addresses)| (link, Attached { key: None, addresses }));
+        let (links, told) = watch::channel(found.collect::<Links>());
+        let (tells, standing) = watch::channel(Standing::new());
+        tokio::spawn(super::run(following, told, tells));
+        Self { network, links, standing }
+    }
+
+    async fn admit(&self, pod: &PodRef, addresses: &[IpAddr]) -> Result<(), NetworkError> {
+        let link = link_name(&pod.uid);
+        let key = Some(ObjectKey::new(resources::PODS, &pod.namespace, &pod.name).storage_key());
+        self.links.send_modify(|links| {
+            links.insert(link.clone(), Attached { key, addresses: addresses.to_vec() });
+        });
+        let mut standing = self.standing.clone();
+        let is_open = |all: &Standing| matches!(all.get(&link), Some(Ok(open)) if addresses.iter().all(|it| open.contains(it)));
+        if tokio::time::timeout(LIMIT, standing.wait_for(is_open)).await.is_ok_and(|it| it.is_ok())
+        {
+            return Ok(());
+        }
+        let why = self.standing.borrow().get(&link).cloned().and_then(Result::err);
+        let why =
+            why.unwrap_or_else(|| "the node does not know the cluster's policies yet".to_owned());
+        Err(NetworkError(format!("the node's filter keeps the pod closed: {why}")))
+    }
+}
+
+impl<N: PodNetwork> PodNetwork for Filtered<N> {
+    fn attach<'a>(
+        &'a self,
+        pod: &'a PodRef,
+        namespace: &'a Path,
+    ) -> BoxFuture<'a, Result<Vec<IpAddr>, NetworkError>> {
+        Box::pin(async move {
+            let addresses = self.network.attach(pod, namespace).await?;
+            self.admit(pod, &addresses).await?;
+            Ok(addresses)
+        })
+    }
+
+    fn detach<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, Result<(), NetworkError>> {
+        // Before its addresses are free for another.
+        self.links.send_if_modified(|links| links.remove(&link_name(&pod.uid)).is_some());
+        self.network.detach(pod)
+    }
+
+    fn reconcile<'a>(&'a self, pods: &'a [PodRef]) -> BoxFuture<'a, Result<(), NetworkError>> {
+        let known: BTreeSet<String> = pods.iter().map(|pod| link_name(&pod.uid)).collect();
+        self.links.send_modify(|links| links.retain(|link, _| known.contains(link)));
+        self.network.reconcile(pods)
+    }
+
+    fn withdrawn<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, ()> {
+        self.network.withdrawn(pod)
+    }
+}

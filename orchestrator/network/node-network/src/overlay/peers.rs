@@ -1,0 +1,465 @@
+//! Who the peers are: a view of Machines and Nodes. Pure.
+//!
+//! A peer is a Machine with a Node of the same name: the Node has the part of the pod addresses, the Machine the way to it.
+//! What one machine says must not harm the way to another: a range outside the cluster's pod addresses, or one that this
+//! node or another peer has, is ignored and named.
+//!
+//! Of ten thousand machines, some say something new at every moment. Only what a way depends on is kept, so most of it is no news.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_bootstrap::Fingerprint;
+use podium_dataplane::overlay::{OverlayConfig, OverlayMode, OverlayPeer, PublicKey, Underlay};
+use podium_link::Cidr;
+use podium_types::k8s::api::core::v1::{Node, NodeAddress};
+use podium_types::kinds::core::node::is_behind_nat;
+use podium_types::{Machine, ObjectKey, Voting};
+use podium_uplink::follow::News;
+use serde::de::DeserializeOwned;
+
+/// No machine's word makes all packets smaller than this, the least of IPv6: it may have been taken over.
+const LEAST_LIMIT_BYTES: u32 = 1280;
+
+/// What is known of other nodes.
+pub(super) struct Peers {
+    own: String,
+    node_pods: Cidr,
+    /// As it is now.
+    pub(super) cluster_pods: Cidr,
+    /// For machines that publish no endpoint.
+    port: u16,
+    /// Whether the tunnels learn where a peer is.
+    roaming: bool,
+    machines: BTreeMap<String, Way>,
+    nodes: BTreeMap<String, Home>,
+}
+
+/// What a Machine says of the way to it.
+#[derive(Debug, PartialEq, Eq)]
+struct Way {
+    identity_key: Option<String>,
+    public_key: Option<String>,
+    endpoint: Option<SocketAddr>,
+    addresses: Vec<IpAddr>,
+    /// Where it only says that it is: its tunnel may lead there, and nothing else follows from it.
+    unproven: Vec<IpAddr>,
+    path_mtu: Option<u32>,
+    votes: bool,
+    /// It is not expelled.
+    belongs: bool,
+}
+
+/// What a Node says of its pods.
+#[derive(Debug, PartialEq, Eq)]
+struct Home {
+    parts: Vec<Cidr>,
+    behind_nat: bool,
+}
+
+impl From<Machine> for Way {
+    fn from(machine: Machine) -> Self {
+        let claimed = machine.claimed_addresses().into_iter();
+        Self {
+            unproven: claimed.filter(|address| !machine.has_proven(*address)).collect(),
+            addresses: addresses(&machine).collect(),
+            endpoint: machine.spec.endpoint.and_then(|text| text.parse().ok()),
+            path_mtu: machine.spec.path_mtu.and_then(|bytes| u32::try_from(bytes).ok()),
+            votes: machine.status.and_then(|status| status.voter).unwrap_or_default(),
+            belongs: machine.spec.voting != Some(Voting::Expelled),
+            identity_key: machine.spec.identity_key,
+            public_key: machine.spec.public_key,
+        }
+    }
+}
+
+impl From<Node> for Home {
+    fn from(node: Node) -> Self {
+        Self { parts: pod_cidrs(&node), behind_nat: is_behind_nat(&node) }
+    }
+}
+
+/// Where packets should go.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Table {
+    /// By the node's name.
+    pub(super) peers: BTreeMap<String, OverlayPeer>,
+    pub(super) underlay: Underlay,
+    /// The machines behind NAT, and their own addresses among the pods'.
+    pub(super) detours: BTreeMap<Fingerprint, IpAddr>,
+    /// What was left out, and why; for people.
+    pub(super) ignored: Vec<String>,
+}
+
+impl Peers {
+    /// Nobody, seen from the node `own`.
+    pub(super) fn new(own: String, config: &OverlayConfig) -> Self {
+        Self {
+            own,
+            node_pods: config.node_pods,
+            cluster_pods: config.cluster_pods,
+            port: config.mode.port().unwrap_or_default(),
+            roaming: matches!(config.mode, OverlayMode::WireGuard(_)),
+            machines: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+        }
+    }
+
+    /// Takes in news of Machines; says whether the table may be another by it.
+    pub(super) fn machines(&mut self, news: &News) -> bool {
+        take::<Machine, _>(&mut self.machines, news)
+    }
+
+    /// The same of Nodes.
+    pub(super) fn nodes(&mut self, news: &News) -> bool {
+        take::<Node, _>(&mut self.nodes, news)
+    }
+
+    /// Where packets should go. A range, a key or an address that two have is a voter's before a worker's, then the one's whose
+    /// name is first. `own`: this machine's addresses. `ipv6`: all pod addresses of that family.
+    pub(super) fn table(&self, own: &[IpAddr], ipv6: Option<Cidr>) -> Table {
+        let mut table = Table { underlay: self.underlay(), ..Table::default() };
+        let (mut ranges, mut keys) = (BTreeSet::from([self.node_pods]), BTreeSet::new());
+        let mut hosts = BTreeSet::new();
+        let mut machines: Vec<_> =
+            self.machines.iter().filter(|(_, machine)| machine.belongs).collect();
+        machines.sort_by_key(|(_, machine)| !machine.votes);
+        for (name, machine) in machines {
+            let Some(node) = self.nodes.get(name).filter(|_| *name != self.own) else { continue };
+            let mut pods = Vec::new();
+            for &cidr in &node.parts {
+                if !self.is_part(cidr) || overlaps(&ranges, cidr) {
+                    table.ignored.push(format!("node {name}: its pod range {cidr} is not its own"));
+                } else {
+                    ranges.insert(cidr);
+                    pods.push(cidr);
+                }
+            }
+            let Some(endpoint) = self.endpoint(machine, own) else { continue };
+            let Some(&part) = pods.first() else { continue };
+            let public_key = machine.public_key.as_ref().and_then(|text| {
+                let parsed = text.parse::<PublicKey>();
+                let problem = match parsed {
+                    Ok(key) if keys.insert(key) => return Some(key),
+                    Ok(_) => "another machine has its public key".to_owned(),
+                    Err(error) => format!("its public key: {error}"),
+                };
+                table.ignored.push(format!("machine {name}: {problem}"));
+                None
+            });
+            let mut addresses: BTreeSet<IpAddr> = machine.addresses.iter().copied().collect();
+            addresses.insert(endpoint.ip());
+            addresses.retain(|address| !machine.unproven.contains(address));
+            let is_of_pods =
+                |it| ipv6.iter().chain([&self.cluster_pods]).any(|all| all.contains(it));
+            addresses.retain(|it| !is_of_pods(*it) && hosts.insert(*it));
+            let roams = node.behind_nat;
+            if roams && !self.roaming {
+                table.ignored.push(format!("node {name}: behind NAT only WireGuard reaches it"));
+            }
+            table.detours.extend(detour(machine, part).filter(|_| roams));
+            let peer = OverlayPeer { public_key, endpoint, addresses, pods, roams };
+            table.peers.insert(name.clone(), peer);
+        }
+        table
+    }
+
+    /// The smallest limit that a machine of the cluster has found.
+    fn underlay(&self) -> Underlay {
+        let machines = self.machines.iter();
+        let counted = machines.filter(|(name, it)| it.belongs && self.nodes.contains_key(*name));
+        let limits = counted.filter_map(|(_, machine)| machine.path_mtu);
+        Underlay {
+            limit_bytes: limits.min().map(|limit| limit.max(LEAST_LIMIT_BYTES)),
+            behind_nat: self.nodes.get(&self.own).is_some_and(|own| own.behind_nat),
+        }
+    }
+
+    fn is_part(&self, cidr: Cidr) -> bool {
+        self.cluster_pods.contains(cidr.address)
+            && cidr.prefix_length > self.cluster_pods.prefix_length
+    }
+
+    /// What it has published, unless that is of a family that this machine lacks and it has another.
+    fn endpoint(&self, machine: &Way, own: &[IpAddr]) -> Option<SocketAddr> {
+        let others = machine.addresses.iter().map(|address| SocketAddr::new(*address, self.port));
+        let is_foreign = |it: &SocketAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
+        machine.endpoint.into_iter().chain(others).min_by_key(is_foreign)
+    }
+}
+
+/// Among networks that share no address, only its two neighbours can share one with another.
+fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
+    let neighbours = [networks.range(..other).next_back(), networks.range(other..).next()];
+    neighbours.into_iter().flatten().any(|network| network.overlaps(other))
+}
+
+/// A machine, and the first address of its part of the pod addresses.
+fn detour(machine: &Way, part: Cidr) -> Option<(Fingerprint, IpAddr)> {
+    let key = STANDARD.decode(machine.identity_key.as_ref()?).ok()?;
+    let IpAddr::V4(network) = part.address else { return None };
+    Some((Fingerprint::of(&key), Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into()))
+}
+
+/// Those of IPv4: the others follow from them.
+fn pod_cidrs(node: &Node) -> Vec<Cidr> {
+    let Some(spec) = &node.spec else { return Vec::new() };
+    let listed = spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr);
+    let mut parsed = Vec::new();
+    for cidr in listed.filter_map(|text| text.parse::<Cidr>().ok()) {
+        // The single field repeats the first of the list.
+        if cidr.address.is_ipv4() && !parsed.contains(&cidr.network()) {
+            parsed.push(cidr.network());
+        }
+    }
+    parsed
+}
+
+fn addresses(machine: &Machine) -> impl Iterator<Item = IpAddr> {
+    let listed = machine.status.iter().flat_map(|status| &status.addresses);
+    listed
+        .filter(|it| it.type_ != "Hostname")
+        .filter_map(|it: &NodeAddress| it.address.parse().ok())
+}
+
+/// Takes in objects of one kind, by name; one that does not fit its kind is as good as gone. Says whether anything is new.
+fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
+    known: &mut BTreeMap<String, T>,
+    news: &News,
+) -> bool {
+    let decoded = |key: &str, value: &[u8]| match serde_json::from_slice::<O>(value) {
+        Ok(object) => Some(T::from(object)),
+        Err(error) => {
+            tracing::error!(key, %error, "an object does not fit its kind");
+            None
+        }
+    };
+    match news {
+        News::All(records) => {
+            let all = records
+                .iter()
+                .filter_map(|it| Some((name(&it.key)?, decoded(&it.key, &it.value)?)));
+            *known = all.collect();
+            true
+        }
+        News::Changes(events) => {
+            let mut is_new = false;
+            for event in events {
+                let Some(name) = name(&event.key) else { continue };
+                let record = event.record.as_ref();
+                let now = record.and_then(|it: &Arc<_>| decoded(&event.key, &it.value));
+                is_new |= known.get(&name) != now.as_ref();
+                match now {
+                    Some(object) => drop(known.insert(name, object)),
+                    None => drop(known.remove(&name)),
+                }
+            }
+            is_new
+        }
+    }
+}
+
+fn name(key: &str) -> Option<String> {
+    ObjectKey::parse(key).map(|key| key.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use podium_dataplane::overlay::PrivateKey;
+    use podium_types::kinds::core::node::BEHIND_NAT;
+    use serde_json::{Value, json};
+
+    fn key(fill: u8) -> PublicKey {
+        PrivateKey::new([fill; 32]).public()
+    }
+
+    /// Seen from `n1`, which has 10.244.0.0/24.
+    fn peers() -> Peers {
+        let config = OverlayConfig {
+            mode: OverlayMode::WireGuard(PrivateKey::new([1; 32])),
+            node_pods: "10.244.0.0/24".parse().expect("a range"),
+            cluster_pods: "10.244.0.0/16".parse().expect("a range"),
+        };
+        let mut peers = Peers::new("n1".to_owned(), &config);
+        peers.add("n1", 1, "10.244.0.0/24");
+        peers
+    }
+
+    fn parse<T: DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).expect("an object")
+    }
+
+    impl Peers {
+        fn seen(&self) -> Table {
+            self.table(&[IpAddr::from([10, 77, 0, 1])], None)
+        }
+
+        fn add(&mut self, name: &str, number: u8, pods: &str) {
+            let machine = json!({"metadata": {"name": name},
+                "spec": {"publicKey": key(number).to_string(), "endpoint": format!("10.77.0.{number}:51820")},
+                "status": {"addresses": [
+                    {"type": "InternalIP", "address": format!("10.77.0.{number}")},
+                    {"type": "InternalIP", "address": format!("192.0.2.{number}")},
+                    {"type": "Hostname", "address": name}]}});
+            self.machines.insert(name.to_owned(), parse::<Machine>(machine).into());
+            let node =
+                json!({"metadata": {"name": name}, "spec": {"podCIDR": pods, "podCIDRs": [pods]}});
+            self.nodes.insert(name.to_owned(), parse::<Node>(node).into());
+        }
+    }
+
+    #[test]
+    fn every_other_node_is_a_peer() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        let expected = OverlayPeer {
+            public_key: Some(key(2)),
+            endpoint: SocketAddr::from(([10, 77, 0, 2], 51820)),
+            addresses: BTreeSet::from([IpAddr::from([10, 77, 0, 2]), IpAddr::from([192, 0, 2, 2])]),
+            pods: vec!["10.244.1.0/24".parse().expect("a range")],
+            roams: false,
+        };
+        let table = peers.seen();
+        assert_eq!(table.peers, BTreeMap::from([("n2".to_owned(), expected)]));
+        assert_eq!(table.ignored, Vec::<String>::new());
+    }
+
+    #[test]
+    fn the_smallest_limit_that_anybody_has_found_counts_down_to_the_least() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        for (found, limit) in [
+            ([Some(1450), Some(1400)], Some(1400)),
+            ([Some(68), None], Some(1280)),
+            ([None; 2], None),
+        ] {
+            for (machine, found) in peers.machines.values_mut().zip(found) {
+                machine.path_mtu = found;
+            }
+            assert_eq!(peers.seen().underlay.limit_bytes, limit);
+        }
+    }
+
+    #[test]
+    fn a_machine_behind_nat_roams_and_is_spoken_to_through_its_tunnel() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        peers.machines.get_mut("n2").expect("n2").identity_key = Some(STANDARD.encode([2]));
+        assert!(peers.seen().detours.is_empty());
+        let label = |peers: &mut Peers, name: &str| {
+            let node: Node = parse(json!({"metadata": {"labels": {BEHIND_NAT: "true"}}}));
+            peers.nodes.get_mut(name).expect(name).behind_nat = Home::from(node).behind_nat;
+        };
+        label(&mut peers, "n2");
+        let table = peers.seen();
+        assert!(table.peers["n2"].roams && !table.underlay.behind_nat);
+        assert_eq!(table.detours, [(Fingerprint::of(&[2]), IpAddr::from([10, 244, 1, 1]))].into());
+        label(&mut peers, "n1");
+        assert!(peers.seen().underlay.behind_nat);
+    }
+
+    #[test]
+    fn an_address_that_a_worker_only_claims_is_not_its_own() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        let mut machine = json!({
+            "metadata": {"annotations": {"podium.dev/proven-addresses": "10.77.0.2"}},
+            "spec": {"endpoint": "198.51.100.1:51820"},
+            "status": {"addresses": [
+                {"type": "InternalIP", "address": "10.77.0.2"}, {"type": "ExternalIP", "address": "192.0.2.9"}]}});
+        for (votes, own) in [(false, 1), (true, 3)] {
+            machine["status"]["voter"] = votes.into();
+            peers.machines.insert("n2".to_owned(), parse::<Machine>(machine.clone()).into());
+            let addresses = &peers.seen().peers["n2"].addresses;
+            assert!(
+                addresses.len() == own && addresses.contains(&[10, 77, 0, 2].into()),
+                "{addresses:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_machine_is_reached_by_a_family_that_both_have() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        let address = "fd77::2".parse().expect("an address");
+        peers.machines.get_mut("n2").expect("n2").addresses.push(address);
+        assert_eq!(peers.seen().peers["n2"].endpoint.to_string(), "10.77.0.2:51820");
+        let table = peers.table(&["fd77::1".parse().expect("an address")], None);
+        assert_eq!(table.peers["n2"].endpoint.to_string(), "[fd77::2]:51820");
+    }
+
+    #[test]
+    fn a_machine_whose_node_is_gone_is_no_peer() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        peers.nodes.remove("n2");
+        assert_eq!(peers.seen(), Table::default());
+    }
+
+    #[test]
+    fn nobody_takes_what_is_not_its_own() {
+        for range in
+            ["10.244.0.0/24", "10.244.0.128/25", "0.0.0.0/0", "10.96.0.0/24", "10.244.0.0/16"]
+        {
+            let mut peers = peers();
+            peers.add("n2", 2, range);
+            peers.add("n3", 3, "10.244.2.0/24");
+            let table = peers.seen();
+            assert_eq!(table.peers.keys().collect::<Vec<_>>(), ["n3"], "{range}");
+            let said = format!("node n2: its pod range {range} is not its own");
+            assert_eq!(table.ignored, [said]);
+        }
+    }
+
+    #[test]
+    fn a_part_beyond_the_first_network_is_reached_when_that_has_grown() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.192.7.0/24");
+        peers.add("n3", 3, "10.192.0.0/16");
+        assert!(peers.seen().peers.is_empty());
+        peers.cluster_pods = "10.192.0.0/10".parse().expect("a range");
+        assert_eq!(peers.seen().peers.keys().collect::<Vec<_>>(), ["n2"]);
+    }
+
+    #[test]
+    fn what_two_have_is_the_first_ones() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        peers.add("n3", 2, "10.244.2.0/24");
+        peers.add("n4", 4, "10.244.1.0/24");
+        let table = peers.seen();
+        assert_eq!(table.peers.keys().collect::<Vec<_>>(), ["n2", "n3"]);
+        assert_eq!(table.peers["n3"].public_key, None);
+        assert_eq!(table.peers["n3"].addresses, BTreeSet::new());
+        assert_eq!(table.ignored.len(), 2, "{:?}", table.ignored);
+    }
+
+    #[test]
+    fn a_worker_takes_nothing_of_a_voter_by_its_name() {
+        let mut peers = peers();
+        peers.add("a-worker", 2, "10.244.1.0/24");
+        peers.add("n2", 2, "10.244.1.0/24");
+        peers.machines.get_mut("n2").expect("n2").votes = true;
+        assert_eq!(peers.seen().peers.keys().collect::<Vec<_>>(), ["n2"]);
+    }
+
+    #[test]
+    fn a_machine_without_an_endpoint_is_reached_at_its_first_address() {
+        let mut peers = peers();
+        peers.add("n2", 2, "10.244.1.0/24");
+        if let Some(machine) = peers.machines.get_mut("n2") {
+            machine.endpoint = None;
+        }
+        let endpoint = peers.seen().peers["n2"].endpoint;
+        assert_eq!(endpoint, SocketAddr::from(([10, 77, 0, 2], 51820)));
+        if let Some(machine) = peers.machines.get_mut("n2") {
+            machine.addresses.clear();
+        }
+        assert_eq!(peers.seen(), Table::default());
+    }
+}

@@ -1,0 +1,244 @@
+//! The rows that one Service has in this node's table: for its cluster addresses, its node ports, and its addresses outside.
+//!
+//! The traffic policy for outsiders does not hold for pods and nodes, which could have asked the cluster address as well: they reach
+//! every endpoint, as with kube-proxy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceRow, node_address};
+use podium_link::Cidr;
+use podium_types::backends::{self, Backend, Place};
+use podium_types::k8s::api::core::v1::{Service, ServicePort, ServiceSpec};
+use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::kinds::core::service::{SOURCE_RANGES, source_range};
+use podium_types::names::special_address;
+use podium_uplink::follow::Id;
+
+use super::health_check_node_port::Check;
+use super::port_conflicts::{Claim, Way};
+use crate::ip_families::Families;
+
+/// The most rows, endpoints in them and ranges of clients that one Service has, together. They are its ports times its pods, so a small
+/// object could else take the memory of every node, or make a transaction too large that has everybody's changes in it.
+const ELEMENTS_MAX: usize = 100_000;
+
+/// This node, as far as services look different from it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ThisNode {
+    /// By which endpoints on it are known.
+    pub(super) name: String,
+    pub(super) zone: Option<String>,
+    /// Where others reach its node ports. Not 127.0.0.1.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Pods of this node reach the API at the node itself: at this port, of its own address among the pods.
+    api_port: u16,
+    /// Those of pools, at whose same port everybody reaches it.
+    pub(super) api_addresses: BTreeMap<Id, IpAddr>,
+    among_pods: Vec<IpAddr>,
+    /// The cluster's ranges for pods and Services.
+    inner: Vec<Cidr>,
+}
+
+impl ThisNode {
+    /// One that knows nothing yet but its name, and the port of its API.
+    pub fn new(name: String, api_port: u16) -> Self {
+        Self { name, api_port, ..Self::default() }
+    }
+
+    pub(super) fn set_ranges(&mut self, families: &Families) {
+        self.among_pods = families.node_pods.iter().copied().map(node_address).collect();
+        self.inner = [&families.cluster_pods[..], &families.services[..]].concat();
+    }
+
+    pub(super) fn api_claims(&self) -> Vec<Claim> {
+        let claim = |address: &IpAddr| Claim {
+            address: ServiceAddress {
+                address: *address,
+                protocol: Protocol::Tcp,
+                port: self.api_port,
+            },
+            way: Way::ClusterIp,
+            since: None,
+            row: self.api(address.is_ipv6()),
+        };
+        self.api_addresses.values().map(claim).collect()
+    }
+
+    fn api(&self, ipv6: bool) -> ServiceRow {
+        let own = self.among_pods.iter().filter(|address| address.is_ipv6() == ipv6);
+        own.map(|address| Endpoint { address: *address, port: self.api_port }).collect()
+    }
+}
+
+/// A Service with all that its rows follow from.
+pub(super) struct Rows<'a> {
+    pub(super) id: &'a Id,
+    pub(super) service: &'a Service,
+    pub(super) spec: &'a ServiceSpec,
+    pub(super) slices: &'a [EndpointSlice],
+    pub(super) here: &'a ThisNode,
+    /// The addresses of all nodes.
+    pub(super) nodes: &'a BTreeMap<Id, Vec<IpAddr>>,
+}
+
+impl Rows<'_> {
+    /// A Service has rows in the families in which it has a cluster address, and for the ports that fit into [`ELEMENTS_MAX`].
+    pub(super) fn claims(&self) -> Vec<Claim> {
+        let (mut claims, mut elements) = (Vec::new(), 0);
+        for cluster_ip in self.cluster_ips() {
+            for port in self.spec.ports.iter().flatten() {
+                let before = claims.len();
+                self.add_port(cluster_ip, port, &mut claims);
+                elements += claims.iter().skip(before).map(elements_of).sum::<usize>();
+                if elements > ELEMENTS_MAX {
+                    let (namespace, name) = self.id;
+                    tracing::warn!(%namespace, %name, port = port.port, "a Service is too large; from this port on it is not served");
+                    claims.truncate(before);
+                    return claims;
+                }
+            }
+        }
+        claims
+    }
+
+    /// What its balancer is told, if that asks. Endpoints that end do not count: the balancer is to turn away while they still serve.
+    pub(super) fn check(&self) -> Option<Check> {
+        let port =
+            u16::try_from(self.spec.health_check_node_port?).ok().filter(|port| *port > 0)?;
+        let ipv6 = self.cluster_ips().first()?.is_ipv6();
+        let ports = self.spec.ports.iter().flatten();
+        let all = ports.flat_map(|port| backends::behind(self.slices.iter(), port, ipv6));
+        let here = all.filter(|it| it.is_ready() && it.is_on(&self.here.name));
+        Some(Check { port, endpoints: here.map(|it| it.address).collect::<BTreeSet<_>>().len() })
+    }
+
+    /// Whether it has addresses that the cluster did not give.
+    pub(super) fn is_external(&self) -> bool {
+        self.external().next().is_some()
+    }
+
+    fn cluster_ips(&self) -> BTreeSet<IpAddr> {
+        let all = self.spec.cluster_ips.iter().flatten().chain(&self.spec.cluster_ip);
+        all.filter_map(|address| address.parse().ok()).collect()
+    }
+
+    fn add_port(&self, cluster_ip: IpAddr, port: &ServicePort, claims: &mut Vec<Claim>) {
+        let Some(protocol) = protocol_of(port.protocol.as_deref()) else { return };
+        let ipv6 = cluster_ip.is_ipv6();
+        let since = self.service.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let mut claim = |way, address: IpAddr, number: i32, row| {
+            if let Ok(port @ 1..) = u16::try_from(number) {
+                claims.push(Claim {
+                    address: ServiceAddress { address, protocol, port },
+                    way,
+                    since,
+                    row,
+                });
+            }
+        };
+        let all = backends::behind(self.slices.iter(), port, ipv6);
+        claim(
+            Way::ClusterIp,
+            cluster_ip,
+            port.port,
+            self.row(&all, self.spec.internal_traffic_policy.as_deref(), ipv6),
+        );
+        if port.node_port.is_none() && !self.is_external() {
+            return;
+        }
+        let mut row = self.row(&all, None, ipv6);
+        if self.spec.external_traffic_policy.as_deref() == Some("Local")
+            && !row.endpoints.is_empty()
+        {
+            row.outside = Some(self.row(&all, Some("Local"), ipv6).endpoints);
+        }
+        for address in self.here.addresses.iter().filter(|address| address.is_ipv6() == ipv6) {
+            claim(Way::NodePort, *address, port.node_port.unwrap_or_default(), row.clone());
+        }
+        for (way, address) in self.external().filter(|(_, address)| address.is_ipv6() == ipv6) {
+            if self.may_take(address, port) {
+                let sources = self.sources().filter(|_| way == Way::Balancer);
+                claim(way, address, port.port, ServiceRow { sources, ..row.clone() });
+            }
+        }
+    }
+
+    fn row(&self, all: &[Backend<'_>], policy: Option<&str>, ipv6: bool) -> ServiceRow {
+        if self.id.0 == "default" && self.id.1 == "kubernetes" {
+            return self.here.api(ipv6);
+        }
+        let place = Place { node: &self.here.name, zone: self.here.zone.as_deref() };
+        let chosen = backends::chosen(all, policy, place).0.into_iter();
+        let row = chosen.map(|it| Endpoint { address: it.address, port: it.port }).collect();
+        ServiceRow { affinity: self.affinity(), ..row }
+    }
+
+    fn affinity(&self) -> Option<Duration> {
+        let config = self.spec.session_affinity_config.as_ref()?.client_ip.as_ref()?;
+        let seconds = u64::try_from(config.timeout_seconds?).ok()?;
+        (self.spec.session_affinity.as_deref() == Some("ClientIP"))
+            .then(|| Duration::from_secs(seconds))
+    }
+
+    /// A balancer in the mode `Proxy` opens connections of its own, and its address is to be reached like any other.
+    fn external(&self) -> impl Iterator<Item = (Way, IpAddr)> {
+        let status = self.service.status.as_ref().and_then(|it| it.load_balancer.as_ref());
+        let status = status.filter(|_| self.spec.type_.as_deref() == Some("LoadBalancer"));
+        let points = status.into_iter().flat_map(|it| it.ingress.iter().flatten());
+        let points = points.filter(|point| point.ip_mode.as_deref() != Some("Proxy"));
+        let balanced = points.filter_map(|point| Some((Way::Balancer, point.ip.as_ref()?)));
+        let given =
+            self.spec.external_ips.iter().flatten().map(|address| (Way::ExternalIp, address));
+        balanced.chain(given).filter_map(|(way, address)| Some((way, address.parse().ok()?)))
+    }
+
+    /// Whoever wrote it there, no Service gets what pods, other Services or the machines themselves need.
+    fn may_take(&self, address: IpAddr, port: &ServicePort) -> bool {
+        let is_inner = self.here.inner.iter().any(|range| range.contains(address));
+        let is_special = special_address(address).is_some() || address.is_multicast();
+        let is_machines = podium_pod_lifecycle::is_machine_port(
+            port.protocol.as_deref().unwrap_or("TCP"),
+            port.port,
+        ) && self
+            .nodes
+            .values()
+            .chain([&self.here.addresses])
+            .any(|node| node.contains(&address));
+        let is_refused = is_inner || is_special || is_machines;
+        if is_refused {
+            let (namespace, name) = self.id;
+            tracing::warn!(%namespace, %name, %address, port = port.port, "a Service does not get what is the cluster's own");
+        }
+        !is_refused
+    }
+
+    fn sources(&self) -> Option<BTreeSet<Cidr>> {
+        let mut ranges: Vec<&str> =
+            self.spec.load_balancer_source_ranges.iter().flatten().map(String::as_str).collect();
+        if ranges.is_empty() {
+            let noted = self.service.metadata.annotations.as_ref()?.get(SOURCE_RANGES)?;
+            ranges.extend(noted.split(',').filter(|range| !range.trim().is_empty()));
+        }
+        let parsed = ranges.iter().filter_map(|range| source_range(range));
+        (!ranges.is_empty())
+            .then(|| parsed.map(|(address, length)| Cidr::new(address, length).network()).collect())
+    }
+}
+
+pub(super) fn protocol_of(name: Option<&str>) -> Option<Protocol> {
+    match name {
+        None | Some("TCP") => Some(Protocol::Tcp),
+        Some("UDP") => Some(Protocol::Udp),
+        Some("SCTP") => Some(Protocol::Sctp),
+        Some(_) => None,
+    }
+}
+
+fn elements_of(claim: &Claim) -> usize {
+    let ServiceRow { endpoints, outside, sources, .. } = &claim.row;
+    1 + endpoints.len()
+        + outside.as_ref().map_or(0, BTreeSet::len)
+        + sources.as_ref().map_or(0, BTreeSet::len)
+}

@@ -1,0 +1,186 @@
+//! Ports of this node that lead to its pods (`hostPort`). To the kernel each is a service with one endpoint.
+//!
+//! That no two pods have the same one, and none a port of the machine itself, is decided before a pod gets an address: by the scheduler
+//! and by `podium_pod_lifecycle`'s admission.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use podium_dataplane::{Endpoint, ServiceAddress};
+use podium_pod_lifecycle::resources::host_port;
+use podium_types::k8s::api::core::v1::{ContainerPort, Pod};
+use podium_uplink::follow::News;
+
+use super::entries::protocol_of;
+use super::port_conflicts::{Claim, Claims, Owner, Way};
+
+/// A port and where it leads. An unspecified address stands for all that the node has of the endpoint's family.
+type Forward = (ServiceAddress, Endpoint);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct HostPorts {
+    /// By the keys of the pods that have any.
+    forwards: BTreeMap<String, Vec<Forward>>,
+    touched: BTreeSet<String>,
+}
+
+impl HostPorts {
+    /// Takes in news of all pods.
+    pub(super) fn take(&mut self, node: &str, news: &News) {
+        match news {
+            News::All(records) => {
+                self.touched.extend(std::mem::take(&mut self.forwards).into_keys());
+                for record in records {
+                    self.set(node, &record.key, &record.value);
+                }
+            }
+            News::Changes(events) => {
+                for event in events {
+                    let pod = event.record.as_ref().map(|record| &*record.value);
+                    self.set(node, &event.key, pod.unwrap_or_default());
+                }
+            }
+        }
+    }
+
+    /// For when the node's addresses change.
+    pub(super) fn touch_all(&mut self) {
+        self.touched.extend(self.forwards.keys().cloned());
+    }
+
+    /// Claims the ports of the pods that have changed. A pod gets no address that is not the node's.
+    pub(super) fn settle(&mut self, addresses: &[IpAddr], claims: &mut Claims) {
+        for pod in std::mem::take(&mut self.touched) {
+            let mut wanted = Vec::new();
+            for (from, to) in self.forwards.get(&pod).into_iter().flatten() {
+                let own = addresses
+                    .iter()
+                    .filter(|it| from.address.is_unspecified() || from.address == **it);
+                let loopback = Some(&from.address).filter(|it| it.is_loopback() && it.is_ipv4());
+                let meant = own.chain(loopback).filter(|it| it.is_ipv6() == to.address.is_ipv6());
+                wanted.extend(meant.map(|&address| Claim {
+                    address: ServiceAddress { address, ..*from },
+                    way: Way::HostPort,
+                    since: None,
+                    row: [*to].into_iter().collect(),
+                }));
+            }
+            claims.set(Owner::Pod(pod), wanted);
+        }
+    }
+
+    fn set(&mut self, node: &str, key: &str, pod: &[u8]) {
+        let has_changed = match forwards(node, pod).filter(|all| !all.is_empty()) {
+            Some(all) => self.forwards.insert(key.to_owned(), all.clone()) != Some(all),
+            None => self.forwards.remove(key).is_some(),
+        };
+        if has_changed {
+            self.touched.insert(key.to_owned());
+        }
+    }
+}
+
+fn forwards(node: &str, pod: &[u8]) -> Option<Vec<Forward>> {
+    // Few pods have one, and a voter sees those of all nodes: the others are not even decoded.
+    let text = std::str::from_utf8(pod).ok().filter(|text| text.contains("\"hostPort\""))?;
+    let pod: Pod = serde_json::from_str(text).ok()?;
+    let (spec, status) = (pod.spec?, pod.status?);
+    let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+    if spec.node_name? != node || spec.host_network == Some(true) || has_ended {
+        return None;
+    }
+    let addresses = status.pod_ips.iter().flatten().map(|it| &it.ip).chain(&status.pod_ip);
+    let addresses: BTreeSet<IpAddr> =
+        addresses.filter_map(|address| address.parse().ok()).collect();
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    Some(
+        ports
+            .flat_map(|port| addresses.iter().filter_map(move |address| forward(port, *address)))
+            .collect(),
+    )
+}
+
+fn forward(port: &ContainerPort, address: IpAddr) -> Option<Forward> {
+    let on_host = host_port(port, false)?;
+    let from = ServiceAddress {
+        address: on_host.address.parse().ok()?,
+        protocol: protocol_of(Some(&on_host.protocol))?,
+        port: u16::try_from(on_host.port).ok()?,
+    };
+    // Who names 0.0.0.0 or :: means that family, and who names nothing means both.
+    let is_named = port.host_ip.as_ref().is_some_and(|named| !named.is_empty());
+    let to = Endpoint { address, port: u16::try_from(port.container_port).ok()? };
+    (!is_named || from.address.is_ipv6() == address.is_ipv6()).then_some((from, to))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(last: u8, host: &str, protocol: &str) -> String {
+        let port =
+            json!({"containerPort": 80, "hostPort": 8080, "hostIP": host, "protocol": protocol});
+        let spec = json!({"nodeName": "n1", "hostNetwork": false, "containers": [{"name": "c", "ports": [port]}]});
+        let addresses =
+            json!([{"ip": format!("10.244.0.{last}")}, {"ip": format!("fd00::{last}")}]);
+        json!({"metadata": {}, "spec": spec, "status": {"phase": "Running", "podIPs": addresses}})
+            .to_string()
+    }
+
+    /// What has changed, as `address/protocol pod`.
+    fn changes(ports: &mut HostPorts, claims: &mut Claims) -> Vec<String> {
+        ports.settle(
+            &["192.0.2.7", "2001:db8::7"].map(|it| it.parse().expect("an address")),
+            claims,
+        );
+        let rows = claims.changes().into_iter().map(|(from, row)| {
+            let to = row.and_then(|row| row.endpoints.first().copied());
+            assert!(from.port == 8080 && to.is_none_or(|to| to.port == 80));
+            let to = to.map_or_else(|| "gone".to_owned(), |to| to.address.to_string());
+            format!("{}/{} {to}", from.address, from.protocol.number())
+        });
+        rows.collect()
+    }
+
+    #[test]
+    fn one_port_leads_to_several_pods_by_address_and_protocol() {
+        let (mut ports, mut claims) = (HostPorts::default(), Claims::default());
+        for (last, host, protocol) in [
+            (2, "127.0.0.1", "TCP"),
+            (3, "192.0.2.7", "TCP"),
+            (4, "", "UDP"),
+            (5, "10.96.0.1", "TCP"),
+            (6, "::", "SCTP"),
+        ] {
+            ports.set("n1", &last.to_string(), pod(last, host, protocol).as_bytes());
+        }
+        let expected = [
+            "127.0.0.1/6 10.244.0.2",
+            "192.0.2.7/6 10.244.0.3",
+            "192.0.2.7/17 10.244.0.4",
+            "2001:db8::7/17 fd00::4",
+            "2001:db8::7/132 fd00::6",
+        ];
+        assert_eq!(changes(&mut ports, &mut claims), expected);
+    }
+
+    #[test]
+    fn only_a_pod_that_lives_here_in_a_network_of_its_own_has_its_port() {
+        let here = pod(2, "0.0.0.0", "TCP");
+        let others = [("Running", "Failed"), ("n1", "n2"), ("false", "true"), (here.as_str(), "")];
+        let (mut ports, mut claims) = (HostPorts::default(), Claims::default());
+        let mut told = |pod: &str| {
+            ports.set("n1", "web", pod.as_bytes());
+            changes(&mut ports, &mut claims)
+        };
+        for (word, other) in others {
+            assert_eq!(told(&here), ["192.0.2.7/6 10.244.0.2"]);
+            assert!(told(&here).is_empty());
+            assert_eq!(told(&here.replace(word, other)), ["192.0.2.7/6 gone"], "{other}");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! What is known of Services, and which of them have to be looked at again. Pure: news in, changes out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use podium_dataplane::ServiceChanges;
+use podium_node_common::quarantine;
+use podium_types::ObjectKey;
+use podium_types::backends::{SERVICE_LABEL, ZONE_LABEL};
+use podium_types::k8s::api::core::v1::{NodeAddress, Service};
+use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use podium_types::kind::resources;
+use podium_types::kinds::core::service::SOURCE_RANGES;
+use podium_types::kinds::podium::announcement::Announcement;
+use podium_uplink::follow::{Id, News, with_gone};
+use serde::Deserialize;
+
+use super::entries::{Rows, ThisNode};
+use super::health_check_node_port::Checks;
+use super::host_ports::HostPorts;
+use super::port_conflicts::{Claims, Owner};
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Catalogue {
+    here: ThisNode,
+    nodes: BTreeMap<Id, Vec<IpAddr>>,
+    services: BTreeMap<Id, Box<Service>>,
+    /// The slices of each Service.
+    slices: BTreeMap<Id, Vec<EndpointSlice>>,
+    /// Which Service a slice belongs to.
+    owners: BTreeMap<Id, String>,
+    /// Those with addresses that the cluster did not give: only they depend on other nodes' addresses.
+    external: BTreeSet<Id>,
+    /// Those whose rows are to be made again.
+    touched: BTreeSet<Id>,
+    host_ports: HostPorts,
+    claims: Claims,
+    checks: Checks,
+}
+
+/// Of a Node, which is large and changes often, only this is decoded.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Node {
+    metadata: Labelled,
+    status: Addressed,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Labelled {
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Addressed {
+    addresses: Vec<NodeAddress>,
+}
+
+impl Catalogue {
+    /// An empty one.
+    pub(super) fn new(here: ThisNode) -> Self {
+        Self { here, ..Self::default() }
+    }
+
+    /// Every row may depend on this.
+    pub(super) fn change_here(&mut self, change: impl FnOnce(&mut ThisNode)) {
+        let before = self.here.clone();
+        change(&mut self.here);
+        if self.here != before {
+            self.touched.extend(self.services.keys().cloned());
+            self.host_ports.touch_all();
+            self.claims.set(Owner::Api, self.here.api_claims());
+        }
+    }
+
+    pub(super) fn take_services(&mut self, news: &News) {
+        for (id, service) in with_gone(news, self.services.keys()) {
+            self.service(id, service);
+        }
+    }
+
+    pub(super) fn take_slices(&mut self, news: &News) {
+        for (id, slice) in with_gone(news, self.owners.keys()) {
+            self.slice(id, slice);
+        }
+    }
+
+    pub(super) fn take_nodes(&mut self, news: &News) {
+        for (id, node) in with_gone(news, self.nodes.keys()) {
+            self.node(id, node);
+        }
+    }
+
+    pub(super) fn take_announcements(&mut self, news: &News) {
+        for (id, given) in with_gone::<Announcement>(news, self.here.api_addresses.keys()) {
+            let address = given.filter(|it| it.spec.service.is_none()).and_then(|it| it.address());
+            self.change_here(|here| {
+                here.api_addresses.remove(&id);
+                here.api_addresses.extend(address.map(|address| (id, address)));
+            });
+        }
+    }
+
+    pub(super) fn take_pods(&mut self, news: &News) {
+        self.host_ports.take(&self.here.name, news);
+    }
+
+    /// The rows that may be other ones than when this was last asked.
+    pub(super) fn changes(&mut self) -> ServiceChanges {
+        for id in std::mem::take(&mut self.touched) {
+            self.refresh(id);
+        }
+        self.host_ports.settle(&self.here.addresses, &mut self.claims);
+        self.claims.changes()
+    }
+
+    /// The same of health checks, as of the last [`Catalogue::changes`].
+    pub(super) fn checks(&mut self) -> Checks {
+        std::mem::take(&mut self.checks)
+    }
+
+    fn service(&mut self, id: Id, service: Option<Service>) {
+        self.touched.insert(id.clone());
+        let Some(mut service) = service else {
+            self.services.remove(&id);
+            return;
+        };
+        let ObjectMeta { creation_timestamp, annotations, .. } =
+            std::mem::take(&mut service.metadata);
+        let ranges = annotations.and_then(|mut all| all.remove_entry(SOURCE_RANGES));
+        let annotations = ranges.map(|ranges| BTreeMap::from([ranges]));
+        service.metadata = ObjectMeta { annotations, creation_timestamp, ..ObjectMeta::default() };
+        self.services.insert(id, Box::new(service));
+    }
+
+    fn slice(&mut self, id: Id, slice: Option<EndpointSlice>) {
+        if let Some(owner) = self.owners.remove(&id) {
+            let service = (id.0.clone(), owner);
+            if let Some(slices) = self.slices.get_mut(&service) {
+                slices.retain(|slice| slice.metadata.name.as_ref() != Some(&id.1));
+                if slices.is_empty() {
+                    self.slices.remove(&service);
+                }
+            }
+            self.touched.insert(service);
+        }
+        let Some(mut slice) = slice else { return };
+        let labels = std::mem::take(&mut slice.metadata).labels;
+        let Some(owner) = labels.and_then(|mut all| all.remove(SERVICE_LABEL)) else { return };
+        // Every node holds all slices of the cluster: only what rows are made of is kept.
+        slice.metadata.name = Some(id.1.clone());
+        slice.endpoints.iter_mut().flatten().for_each(|endpoint| endpoint.target_ref = None);
+        slice.endpoints.iter_mut().for_each(Vec::shrink_to_fit);
+        let service = (id.0.clone(), owner.clone());
+        let slices = self.slices.entry(service.clone()).or_default();
+        slices.reserve_exact(1);
+        slices.push(slice);
+        self.owners.insert(id, owner);
+        self.touched.insert(service);
+    }
+
+    fn node(&mut self, id: Id, node: Option<Node>) {
+        if id.1 == self.here.name {
+            let zone = node.as_ref().and_then(|node| node.metadata.labels.get(ZONE_LABEL).cloned());
+            self.change_here(|here| here.zone = zone);
+        }
+        let parsed = |node: Node| {
+            node.status.addresses.iter().filter_map(|it| it.address.parse().ok()).collect()
+        };
+        let addresses: Option<Vec<IpAddr>> = node.map(parsed);
+        if self.nodes.get(&id) != addresses.as_ref() {
+            self.touched.extend(self.external.iter().cloned());
+            self.nodes.remove(&id);
+            self.nodes.extend(addresses.map(|addresses| (id, addresses)));
+        }
+    }
+
+    fn refresh(&mut self, id: Id) {
+        let rows = self.services.get(&id).and_then(|service| {
+            let slices = self.slices.get(&id).map_or(&[][..], Vec::as_slice);
+            Some(Rows {
+                id: &id,
+                service,
+                spec: service.spec.as_ref()?,
+                slices,
+                here: &self.here,
+                nodes: &self.nodes,
+            })
+        });
+        let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
+        let derive = || rows.map(|rows| (rows.claims(), rows.check(), rows.is_external()));
+        // After a panic the Service has no entries: old ones could lead to addresses that other pods have by now.
+        let (claims, check, is_external) =
+            quarantine::attempt("kube-proxy", key, derive).flatten().unwrap_or_default();
+        self.checks.insert(id.clone(), check);
+        if is_external {
+            self.external.insert(id.clone());
+        } else {
+            self.external.remove(&id);
+        }
+        self.claims.set(Owner::Service(id), claims);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,56 @@
+//! The kernel leads SCTP to endpoints by itself, but pods can speak it only with a module. That is a large one, so it is loaded when a
+//! Service, or a pod of this node, first names the protocol.
+
+use podium_init::protocol::Request;
+use podium_node_common::init_client::ask;
+use podium_uplink::follow::News;
+
+/// See the module.
+pub(super) struct Sctp {
+    /// How pods of this node say so in the store.
+    bound_here: String,
+    is_asked_for: bool,
+}
+
+impl Sctp {
+    pub(super) fn new(node: &str) -> Self {
+        Self { bound_here: format!("\"nodeName\":\"{node}\""), is_asked_for: false }
+    }
+
+    pub(super) fn notice_services(&mut self, news: &News) {
+        if !self.is_asked_for && any(news, names_it) {
+            self.load();
+        }
+    }
+
+    pub(super) fn notice_pods(&mut self, news: &News) {
+        if !self.is_asked_for && any(news, |pod| names_it(pod) && pod.contains(&self.bound_here)) {
+            self.load();
+        }
+    }
+
+    fn load(&mut self) {
+        self.is_asked_for = true;
+        tokio::spawn(async {
+            if let Err(error) = ask(|init| init.call(&Request::LoadModule("sctp".to_owned()))).await
+            {
+                tracing::error!("pods cannot speak SCTP: {error:#}");
+            }
+        });
+    }
+}
+
+fn names_it(object: &str) -> bool {
+    object.contains("\"protocol\":\"SCTP\"")
+}
+
+/// Without decoding anything: a voter sees all pods of the cluster.
+fn any(news: &News, is_meant: impl Fn(&str) -> bool) -> bool {
+    let is_meant = |object: &[u8]| std::str::from_utf8(object).is_ok_and(&is_meant);
+    match news {
+        News::All(records) => records.iter().any(|record| is_meant(&record.value)),
+        News::Changes(events) => {
+            events.iter().filter_map(|it| it.record.as_ref()).any(|record| is_meant(&record.value))
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The node's HTTP client for machine configs, cloud metadata, OS images and S3.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use podium_tls::{Proxy, Trust};
+
+/// For a connection, and between two parts of an answer.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Trusts the public CAs and the PEM bundle from `machine.certificates`.
+pub fn trust(certificates: Option<&str>) -> Trust {
+    Trust::system().and(certificates.unwrap_or_default())
+}
+
+/// A client that uses the proxy of the active machine config.
+pub fn client(trust: Trust) -> anyhow::Result<reqwest::Client> {
+    client_with_proxy(trust, &Proxy::from_env())
+}
+
+/// A client with an explicit proxy, for a config that is not active yet.
+pub fn client_with_proxy(trust: Trust, proxy: &Proxy) -> anyhow::Result<reqwest::Client> {
+    let client = podium_tls::http_client(trust, proxy);
+    Ok(client.connect_timeout(PATIENCE).read_timeout(PATIENCE).build()?)
+}
+
+/// The body of an answer, of at most so many bytes; none if the server says that there is nothing.
+pub async fn body(
+    request: reqwest::RequestBuilder,
+    most: usize,
+) -> anyhow::Result<Option<Vec<u8>>> {
+    let answer = request.send().await.map_err(reqwest::Error::without_url)?;
+    if answer.status() == reqwest::StatusCode::NOT_FOUND {
+        return Ok(None);
+    }
+    let mut answer = answer.error_for_status().map_err(reqwest::Error::without_url)?;
+    let mut body = Vec::new();
+    while let Some(part) = answer.chunk().await? {
+        ensure!(body.len() + part.len() <= most, "the answer has more than {most} bytes");
+        body.extend_from_slice(&part);
+    }
+    Ok(Some(body))
+}

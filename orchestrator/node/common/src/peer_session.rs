@@ -1,0 +1,19 @@
+//! Outgoing sessions to other machines, by machine name.
+
+use podium_peer::{Peers, Protocol};
+use podium_uplink::directory::Directory;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsStream;
+
+/// Opens a session with a machine of the cluster; the error says why there is none.
+pub async fn open(
+    peers: &Peers,
+    machines: &watch::Receiver<Directory>,
+    machine: &str,
+    protocol: Protocol,
+) -> Result<TlsStream<TcpStream>, String> {
+    let key = machines.borrow().get(machine).map(|entry| entry.key.clone());
+    let key = key.ok_or("it is no machine of this cluster")?;
+    Ok(peers.open(&key, protocol).await?.stream)
+}

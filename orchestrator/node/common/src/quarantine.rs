@@ -1,0 +1,89 @@
+//! Panic containment for the node's loops over cluster objects, such as Services, routes and NetworkPolicies.
+//!
+//! Each loop retries an object when it changes. A node may record Events only about itself and its pods, so these quarantines are
+//! reported on the Node, with the object in the message and in `fieldPath`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use podium_api::client::SharedClient;
+use podium_api::seams::Clock;
+use podium_store::StoreHandle;
+use podium_types::containment::{
+    Counted, PANICKED, Panic, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
+};
+use podium_types::{ObjectKey, Severity};
+use tokio::sync::Notify;
+
+use crate::events;
+
+/// Every node reports the same objects, and has a budget for Events. The metric counts them all.
+const REPORTED_MAX: usize = 8;
+
+type Entries = BTreeMap<(&'static str, ObjectKey), (Panic, Counted)>;
+
+static ENTRIES: Mutex<Entries> = Mutex::new(BTreeMap::new());
+static CHANGED: Notify = Notify::const_new();
+
+/// Logs a contained panic.
+pub fn log(component: &str, panic: &Panic, message: &str) {
+    tracing::error!(component, "contained a {panic}: {message:.1000}");
+}
+
+/// Does the work for one object, or for a whole kind if the key has no name. `None` if it panics.
+pub fn attempt<T>(component: &'static str, key: ObjectKey, work: impl FnOnce() -> T) -> Option<T> {
+    let result = contain(component, work);
+    set(component, key, result.as_ref().err().cloned());
+    result.ok()
+}
+
+/// Begins or ends the quarantine of an object.
+pub fn set(component: &'static str, key: ObjectKey, panic: Option<Panic>) {
+    let has_changed = match panic {
+        Some(panic) => entries().insert((component, key), (panic, Counted::default())).is_none(),
+        None => entries().remove(&(component, key)).is_some(),
+    };
+    if has_changed {
+        CHANGED.notify_one();
+    }
+}
+
+/// Records an Event when a quarantine begins or ends, and repeats it while the quarantine lasts.
+pub async fn report(
+    node: String,
+    state: Arc<dyn StoreHandle>,
+    client: SharedClient,
+    clock: Arc<dyn Clock>,
+) -> ! {
+    let mut reported = BTreeMap::new();
+    loop {
+        tokio::select! {
+            () = CHANGED.notified() => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if !reported.is_empty() => {}
+        }
+        let view = state.local();
+        entries()
+            .retain(|(_, key), _| key.name.is_empty() || view.get(&key.storage_key()).is_some());
+        let current: BTreeMap<_, _> = entries()
+            .iter()
+            .take(REPORTED_MAX)
+            .map(|(id, (panic, _))| (id.clone(), panic.event_message()))
+            .collect();
+        reported.extend(current.clone());
+        for (id, message) in std::mem::replace(&mut reported, current) {
+            let (severity, reason, message) = match entries().contains_key(&id) {
+                true => (Severity::Warning, PANICKED, &*message),
+                false => (Severity::Normal, RESUMED, RESUMED_MESSAGE),
+            };
+            let object = id.1.to_string().trim_end().to_owned();
+            let mut notice =
+                events::node_notice(&node, severity, reason, format!("{message} ({object})"));
+            (notice.component, notice.regarding.field_path) = (id.0, object);
+            events::record(&client, &*clock, &notice).await;
+        }
+    }
+}
+
+fn entries() -> MutexGuard<'static, Entries> {
+    ENTRIES.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,64 @@
+//! Addresses of pools on this machine, and the names by which its API is reached.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use podium_node_network::load_balancer_announcer::{self, Announcer};
+use podium_pki::ca::ServerNames;
+use podium_uplink::heartbeat::Board;
+use tokio::sync::watch;
+
+use super::{CLOSING, Parts};
+
+impl Parts {
+    /// Announces what this node is chosen for. Gives what waits, when the machine ends, until others have taken over.
+    pub(super) fn start_announcer(&self, board: Arc<Board>) -> impl Future<Output = ()> + use<> {
+        let (chosen, mut is_chosen) = watch::channel(false);
+        let announcer = Announcer {
+            store: Arc::clone(&self.state),
+            client: Arc::clone(&self.client),
+            board,
+            directory: self.directory.clone(),
+            addresses: self.machine.addresses.clone(),
+            ending: self.machine.ending.clone(),
+            chosen,
+        };
+        tokio::spawn(announcer.run());
+        async move {
+            // If nobody has by then, they do when the machine is missed.
+            let _ = tokio::time::timeout(CLOSING, is_chosen.wait_for(|chosen| !chosen)).await;
+        }
+    }
+
+    /// These names, with those of the config and the addresses that pools have for the API.
+    pub(super) fn with_api_names(
+        &self,
+        mut own: watch::Receiver<ServerNames>,
+    ) -> watch::Receiver<ServerNames> {
+        let configured = self.config.cluster.api_names.clone();
+        let mut given = load_balancer_announcer::api_addresses(Arc::clone(&self.state));
+        let with = move |mut names: ServerNames, given: Vec<IpAddr>| {
+            for name in &configured {
+                match name.parse() {
+                    Ok(address) => names.other_addresses.push(address),
+                    Err(_) => names.others.push(name.clone()),
+                }
+            }
+            names.other_addresses.extend(given);
+            names
+        };
+        let (sender, receiver) = watch::channel(with(own.borrow().clone(), Vec::new()));
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    Ok(()) = own.changed() => {}
+                    Ok(()) = given.changed() => {}
+                    else => return,
+                }
+                let addresses = given.borrow_and_update().iter().copied().collect();
+                sender.send_replace(with(own.borrow_and_update().clone(), addresses));
+            }
+        });
+        receiver
+    }
+}

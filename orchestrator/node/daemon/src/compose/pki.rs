@@ -1,0 +1,49 @@
+//! The cluster's keys on a voter: its API's TLS, the orders to replace them, and that whoever leads tells everybody.
+
+use std::sync::Arc;
+
+use podium_api::auth::certificate::AdminKey;
+use podium_api::http::{Server, tls_config_on_record};
+use podium_leader::Leading;
+use podium_pki::ca::{Orders, Shown, Turner};
+use tokio_rustls::TlsAcceptor;
+
+use super::Parts;
+use super::membership::VoterParts;
+use crate::leader_environment::Here;
+
+impl Parts {
+    /// Runs the controllers whenever this member leads, and takes the turns of keys.
+    pub(super) fn lead(&self, voter: &VoterParts, mut leading: Leading, here: Arc<Here>) {
+        let by_itself = self.config.cluster.issuer.is_none();
+        tokio::spawn(Turner::new(voter.pipeline.clone(), by_itself).run());
+        let authority = Arc::clone(&voter.authority);
+        let state = Arc::clone(&self.state);
+        tokio::spawn(async move {
+            loop {
+                // Controllers begin anew with another authority, as they do with other servers.
+                let changed = authority.changed();
+                leading.settings.root_ca_pem = authority.pem();
+                let lead = || podium_leader::run(leading.clone(), here.clone());
+                tokio::select! {
+                    () = podium_backup_service::unless_restoring(Arc::clone(&state), lead) => {}
+                    () = changed => {}
+                }
+            }
+        });
+    }
+
+    /// The TLS of a server, which takes orders about keys from now on.
+    pub(super) fn secure(
+        &self,
+        voter: &VoterParts,
+        server: &Server,
+        shown: Shown,
+        admin: &AdminKey,
+    ) -> anyhow::Result<TlsAcceptor> {
+        let (store, authority) = (Arc::clone(&self.state), Arc::clone(&voter.authority));
+        let tls = tls_config_on_record(Arc::clone(&store), Arc::new(shown), admin.clone())?;
+        server.rotate_by(Arc::new(Orders { store, authority, configured: admin.clone() }));
+        Ok(TlsAcceptor::from(Arc::new(tls)))
+    }
+}

@@ -1,0 +1,51 @@
+//! Where the node looks for what is wrong with its machine.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use podium_agent::Agent;
+use podium_init::protocol::StateStatus;
+use podium_node_health::problem_detector::failing_disk::{self, Suspicion};
+use podium_node_health::problem_detector::{Finding, Neighbours, Symptoms};
+use tokio::sync::watch;
+
+use super::{Parts, STATE};
+
+impl Parts {
+    /// Looks from now on; the receivers have what is found, and the largest packet that passes while that is a finding.
+    pub(super) fn start_symptoms(
+        &self,
+        agent: Agent,
+    ) -> (watch::Receiver<Vec<Finding>>, watch::Receiver<Option<u16>>) {
+        let factor = self.config.timings.factor.max(1);
+        let partition = match &self.machine_status.state {
+            StateStatus::Mounted { device, .. } => device.clone(),
+            // No node is started then.
+            _ => String::new(),
+        };
+        let symptoms = Symptoms {
+            factor,
+            neighbours: Neighbours::new(
+                self.name.clone(),
+                self.config.cluster.token.as_bytes(),
+                self.directory.clone(),
+                self.machine.mtu_bytes.clone(),
+                factor,
+            ),
+            state: (partition, Path::new(STATE).join("disk-trial")),
+            dns: Arc::clone(&self.dns),
+            config: self.machine.config.clone(),
+            agent,
+            store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
+        };
+        // From the first report on: a machine that seemed well for a moment could be given a seat in it.
+        let now = Instant::now();
+        let noted = Suspicion::open(failing_disk::NOTE.into(), now).see(None, now);
+        let (found, findings) = watch::channel(Vec::from_iter(noted));
+        let limit = symptoms.neighbours.limit();
+        self.step_back_when_failing(findings.clone());
+        tokio::spawn(symptoms.run(found));
+        (findings, limit)
+    }
+}

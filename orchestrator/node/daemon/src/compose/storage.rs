@@ -1,0 +1,80 @@
+//! The drivers of volumes that are part of the node.
+
+use std::sync::{Arc, Mutex, OnceLock};
+
+use podium_agent::{Agent, BuiltInDrivers, VolumeDriver};
+use podium_disks::{Disks, Layout};
+use podium_init::config::{MachineConfig, Storage};
+use podium_node_storage::{
+    Absence, FOLDER, Keeper, LocalDriver, NfsDriver, ReplicatedDriver, Replicator,
+};
+use podium_replicated_volumes::{Identity, Timings};
+use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
+use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+
+use super::Parts;
+
+/// The disks of this machine. Touches nothing.
+pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
+    let given = config.machine.disks.iter().filter(|disk| disk.volumes);
+    Arc::new(Disks::new(Layout {
+        run: "/run/podium/mirrors".into(),
+        state: FOLDER.into(),
+        others: Storage::FOLDER.into(),
+        given: given.map(|disk| disk.name.clone()).collect(),
+        templates: podium_init::ext4::TEMPLATES.into(),
+    }))
+}
+
+impl Parts {
+    /// Gives the drivers for the agent, and what starts their own work once there is one.
+    pub(super) fn disks(&self) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
+        let disks = Arc::clone(&self.disks);
+        let nfs = Arc::new(NfsDriver::new(Arc::clone(&self.state)));
+        let replicator = Arc::new(self.replicator(Arc::clone(&disks)));
+        let replicated = Arc::new(ReplicatedDriver(Arc::clone(&replicator)));
+        let drivers = BuiltInDrivers::from([
+            (
+                LOCAL_DRIVER.into(),
+                Arc::new(LocalDriver(Arc::clone(&disks))) as Arc<dyn VolumeDriver>,
+            ),
+            (NFS_DRIVER.into(), Arc::clone(&nfs) as Arc<dyn VolumeDriver>),
+            (REPLICATED_DRIVER.into(), replicated as Arc<dyn VolumeDriver>),
+        ]);
+        let keeper = Arc::new(Keeper {
+            node: self.name.clone(),
+            state: Arc::clone(&self.state),
+            client: Arc::clone(&self.client),
+            disks,
+            nfs: Arc::clone(&nfs),
+        });
+        (drivers, move |agent: &Agent| {
+            tokio::spawn(keeper.run());
+            tokio::spawn(nfs.release_overdue(agent.clone()));
+            replicator.agent.get_or_init(|| agent.clone());
+            tokio::spawn(replicator.run());
+        })
+    }
+
+    fn replicator(&self, disks: Arc<Disks>) -> Replicator {
+        let (address, client) = (self.ranges.node, Arc::clone(&self.client));
+        let (node, boot) = (self.name.clone(), self.machine_status.boot_id.clone());
+        let (directory, board) = (self.directory.clone(), Arc::clone(&self.board));
+        Replicator {
+            own: Identity { node, boot, address: address.to_string() },
+            address,
+            timings: Timings::default().scaled(self.config.timings.factor.max(1)),
+            state: Arc::clone(&self.state),
+            absence: Arc::new(Absence::new(
+                Arc::clone(&self.state),
+                Arc::clone(&client),
+                directory,
+                board,
+            )),
+            client,
+            disks,
+            agent: OnceLock::new(),
+            tasks: Mutex::default(),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! What a member does about the disk below its store: it changes keys, and steps back when the disk is dying.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use podium_init::protocol::StateStatus;
+use podium_node_health::problem_detector::Finding;
+use podium_node_health::problem_detector::failing_disk::{self, Suspicion};
+use podium_store::StoreHandle as _;
+use podium_types::StoreKey;
+use podium_upgrade::Os;
+use podium_uplink::worker::Remote;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::membership::any_voter;
+use super::{Parts, hand_over};
+use crate::store_key_rotation::Rotator;
+
+/// For telling another voter: long enough for them to elect a leader first.
+const TELLING: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(250);
+
+impl Parts {
+    /// Looks after the store's key from now on, if there is a store here; the receiver has what the Machine says of it.
+    pub(super) fn start_rotator(&self, os: &Os) -> watch::Receiver<Option<StoreKey>> {
+        let Some(voter) = &self.voter else { return watch::channel(None).1 };
+        let rotator = Rotator {
+            name: self.name.clone(),
+            store: Arc::clone(&voter.store),
+            shelf: os.shelf(),
+            sealed: matches!(
+                self.machine_status.state,
+                StateStatus::Mounted { encrypted: true, .. }
+            ),
+        };
+        let (tell, told) = watch::channel(rotator.status());
+        tokio::spawn(rotator.run(tell));
+        told
+    }
+
+    /// A member whose disk is dying may be unable to write that down, and while it leads so may all others. So it lets another lead
+    /// unasked, and says it through them; also as its last words, when the disk has stopped its store.
+    pub(super) fn step_back_when_failing(&self, mut findings: watch::Receiver<Vec<Finding>>) {
+        let Some(voter) = &self.voter else { return };
+        let others = Arc::new(Others {
+            client: Remote::new(Arc::new(any_voter(&self.cluster))),
+            name: self.name.clone(),
+            patience: TELLING.saturating_mul(self.config.timings.factor.max(1)),
+        });
+        let (store, told) = (Arc::clone(&voter.store), Arc::clone(&others));
+        // Nobody else sets it.
+        let _ = self.cluster.farewell.set(Box::new(move || {
+            let (others, finding) = (Arc::clone(&told), store.disk_failure());
+            let is_alone = store.status().membership.members.len() < 2;
+            Box::pin(async move {
+                let Some(finding) = finding.as_deref().map(failing_disk::of_error) else { return };
+                let now = Instant::now();
+                Suspicion::open(failing_disk::NOTE.into(), now).see(Some(finding.clone()), now);
+                if !is_alone {
+                    others.tell(&finding).await;
+                }
+            })
+        }));
+        let store = Arc::clone(&voter.store);
+        tokio::spawn(async move {
+            let mut was_failing = false;
+            // What an earlier program has noted is there from the start.
+            findings.mark_changed();
+            while findings.changed().await.is_ok() {
+                let is_it = |it: &&Finding| it.condition == failing_disk::CONDITION;
+                let finding = findings.borrow().iter().find(is_it).cloned();
+                let begins = !std::mem::replace(&mut was_failing, finding.is_some());
+                if let Some(finding) = finding.filter(|_| begins) {
+                    hand_over(&store).await;
+                    others.tell(&finding).await;
+                }
+            }
+        });
+    }
+}
+
+/// The other voters.
+struct Others {
+    client: Remote,
+    /// Of this machine.
+    name: String,
+    patience: Duration,
+}
+
+impl Others {
+    async fn tell(&self, finding: &Finding) {
+        let told = async {
+            while failing_disk::tell(&self.client, &self.name, finding).await.is_err() {
+                sleep(RETRY).await;
+            }
+        };
+        if timeout(self.patience, told).await.is_err() {
+            tracing::warn!("no other voter could be told that {}", finding.message);
+        }
+    }
+}

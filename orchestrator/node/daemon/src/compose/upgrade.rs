@@ -1,0 +1,67 @@
+//! The machine's version: what tells whether it may stay, and what gets another.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_images::Images;
+use podium_node_health::self_check::{self, ApiDoor};
+use podium_upgrade::Os;
+use podium_upgrade::channel::Channel;
+use podium_uplink::withdrawal::Progress;
+use tokio::sync::watch;
+
+use super::{API_PORT, Parts, STATE};
+
+impl Parts {
+    /// What tells whether this node serves.
+    pub(super) fn to_look_at(
+        &self,
+        progress: &Arc<Progress>,
+        overlay: watch::Receiver<bool>,
+    ) -> self_check::Parts {
+        let addresses = self.machine.addresses.clone();
+        self_check::Parts {
+            name: self.name.clone(),
+            state: Arc::clone(&self.state),
+            mirror: self.mirror.clone(),
+            client: Arc::clone(&self.client),
+            progress: Arc::clone(progress),
+            overlay,
+            api: ApiDoor::new(self.published.clone(), addresses, API_PORT),
+            names: SocketAddr::from((self.ranges.dns, 53)),
+        }
+    }
+
+    /// Follows the order for the version that this machine should have; on a voter also the channel of new ones.
+    pub(super) fn start_os(&self, images: Images, registered: watch::Receiver<bool>) -> Arc<Os> {
+        let keys = self.config.cluster.upgrade_keys.clone();
+        if let Some(voter) = &self.voter {
+            let channel = Channel {
+                pipeline: voter.pipeline.clone(),
+                images: images.clone(),
+                keys: keys.clone(),
+                running: self.machine_status.version.clone(),
+            };
+            tokio::spawn(channel.run());
+        }
+        let os = Os::new(podium_upgrade::Parts {
+            sources: podium_upgrade::Sources {
+                name: self.name.clone(),
+                state: Arc::clone(&self.state),
+                directory: self.directory.clone(),
+                peers: Arc::clone(&self.cluster.peers),
+                images,
+            },
+            client: Arc::clone(&self.client),
+            running: self.machine_status.version.parse().unwrap_or_default(),
+            slots: self.machine.slots.clone(),
+            keys,
+            config: self.config.level,
+            member: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
+            note: Path::new(STATE).join("os").join("tried"),
+        });
+        tokio::spawn(Arc::clone(&os).run(registered));
+        os
+    }
+}

@@ -1,0 +1,99 @@
+//! What leading needs of this machine: its clock, where the API is, and who is heard.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, pending};
+use futures::stream::{BoxStream, StreamExt as _};
+use podium_api::http::Aggregator;
+use podium_api::machines::MachineStreams;
+use podium_controllers::driver::{Backlog, Driver, Input};
+use podium_controllers::health::Health;
+use podium_leader::{Attempts, Surroundings};
+use podium_node_telemetry::metrics::voter::VoterMetrics;
+use podium_types::containment::contain_future;
+use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
+use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::{Now, ObjectKey};
+use podium_uplink::heartbeat::Board;
+use tokio::sync::watch;
+
+/// This machine, as a leader sees it.
+pub(crate) struct Here {
+    /// Where the cluster's API is served.
+    pub(crate) servers: watch::Receiver<Vec<IpAddr>>,
+    /// The nodes' beats.
+    pub(crate) board: Arc<Board>,
+    /// Who is asked what pods use.
+    pub(crate) machines: Arc<dyn MachineStreams>,
+    /// Who is asked for other metrics.
+    pub(crate) aggregator: Arc<Aggregator>,
+    /// Who counts what the scheduler does.
+    pub(crate) metrics: Arc<VoterMetrics>,
+}
+
+impl Surroundings for Here {
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        tokio::time::sleep(span).boxed()
+    }
+
+    fn servers(&self) -> Vec<IpAddr> {
+        self.servers.borrow().clone()
+    }
+
+    fn servers_other_than(&self, known: Vec<IpAddr>) -> BoxFuture<'static, ()> {
+        let mut servers = self.servers.clone();
+        async move {
+            if servers.wait_for(|now| *now != known).await.is_err() {
+                // Nobody is left to change them.
+                pending::<()>().await;
+            }
+        }
+        .boxed()
+    }
+
+    fn prepare(&self, driver: Driver, now: Now) -> Driver {
+        let health = Health::new(self.board.timings(), self.board.name(), now.monotonic);
+        driver.judging(health, now)
+    }
+
+    fn told(&self) -> BoxStream<'static, Input> {
+        self.board.told().map(Input::Heard).boxed()
+    }
+
+    fn measure(&self, node: &str) -> BoxFuture<'static, Option<Summary>> {
+        let (machines, node) = (Arc::clone(&self.machines), node.to_owned());
+        // In a task of its own: handshakes and answers are not to keep the leader from its beats.
+        let ask = async move { machines.usage(&node, Depth::Load).await.ok() };
+        async move { tokio::spawn(ask).await.ok()? }.boxed()
+    }
+
+    fn read_metric(&self, namespace: &str, question: &Question) -> BoxFuture<'static, Answer> {
+        let aggregator = Arc::clone(&self.aggregator);
+        let (namespace, question) = (namespace.to_owned(), question.clone());
+        // In a task of its own, likewise.
+        let ask = async move {
+            let read = aggregator.read_metric(&namespace, &question).boxed();
+            contain_future("horizontal-pod-autoscaler", read)
+                .await
+                .map_err(|panic| panic.to_string())?
+        };
+        async move { tokio::spawn(ask).await.map_err(|error| error.to_string())? }.boxed()
+    }
+
+    fn scheduled(&self, attempts: Attempts) {
+        self.metrics.scheduled(attempts);
+    }
+
+    fn backlog(&self, backlog: Backlog) {
+        self.metrics.backlog(backlog);
+    }
+
+    fn unreadable(&self, key: &ObjectKey, reason: &str) {
+        tracing::error!(resource = %key.resource, name = %key.name, reason, "an object does not fit its kind");
+    }
+
+    fn at_rest(&self, _: bool) {}
+}

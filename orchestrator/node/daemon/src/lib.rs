@@ -1,0 +1,97 @@
+//! The node daemon: composes everything that a machine runs for its cluster.
+//!
+//! | crate | provides |
+//! |---|---|
+//! | [`podium_membership`] | identity, bootstrap, join, the store, promotion to voter, quorum recovery, network boot |
+//! | [`podium_pki`] | the CA and its rotation, certificates, service account tokens |
+//! | [`podium_node_network`] | pod network, service proxy, DNS, overlay, NetworkPolicy enforcement, gateway, load balancer addresses |
+//! | [`podium_node_storage`] | local, replicated and NFS volumes |
+//! | [`podium_node_images`] | image pulls, from registries and from peers |
+//! | [`podium_node_health`] | self-check and problem detector |
+//! | [`podium_node_telemetry`] | metrics, log export, replicated crash log |
+//! | [`podium_upgrade`] | OS upgrades |
+//! | [`podium_backup_service`] | backup and restore |
+//!
+//! `compose` starts these with the API server, the controllers and the agent. The other modules connect them to each other.
+//!
+//! The daemon is crash-only: it may be killed at any instruction, and PID 1 restarts it. Its state is in the store, on STATE, in the
+//! shims and in the kernel.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+mod builtin_objects;
+mod compose;
+mod leader_environment;
+mod logging;
+mod machine_api;
+mod maintenance;
+mod manifests;
+#[cfg(test)]
+mod membership_tests;
+mod object_source;
+mod peer_sessions;
+mod pod_watch;
+mod registration;
+mod status_writer;
+mod store_key_rotation;
+mod streams;
+
+use std::process::ExitCode;
+
+use podium_init::stderr;
+
+// Mistakes that the simulator can be told to make are never in a program that ships. Tests are built with them in one go.
+const _: () = assert!(
+    cfg!(debug_assertions)
+        || !(podium_store::PLANTED_BUGS
+            || podium_api::bugs::PLANTED_BUGS
+            || podium_controllers::bugs::PLANTED_BUGS
+            || podium_bootstrap::bugs::PLANTED_BUGS
+            || podium_leader::bugs::PLANTED_BUGS)
+);
+
+/// Threads for everything that is not blocking. Two keep a slow peer from holding up a probe; more would only cost memory
+/// on the small machines that this is meant for.
+const WORKERS: usize = 2;
+/// Blocking work is unpacking, netlink and file reads; each thread costs a stack.
+const BLOCKING_THREADS_MAX: usize = 16;
+
+/// The daemon's mode of operation.
+#[derive(Clone, Copy, Debug)]
+pub enum Mode {
+    /// Runs a node of a cluster.
+    Node,
+    /// Waits for a machine config, or for the key of STATE.
+    Maintenance,
+}
+
+/// Runs the daemon until the machine shuts down or the process must restart.
+pub fn run(mode: Mode) -> ExitCode {
+    logging::start();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(WORKERS)
+        .global_queue_interval(podium_uplink::crowd::QUEUES_IN_TURN)
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .enable_all()
+        .build();
+    let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
+        podium_init::heap::keep_small()?;
+        let ended = match mode {
+            Mode::Maintenance => runtime.block_on(maintenance::run()),
+            Mode::Node => runtime.block_on(compose::run()),
+        };
+        // Dropping it would wait for whatever still blocks; what must be on the disk is there.
+        runtime.shutdown_background();
+        ended
+    });
+    let code = match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!("{error:#}");
+            ExitCode::FAILURE
+        }
+    };
+    stderr::flush();
+    code
+}

@@ -1,0 +1,97 @@
+//! Log output and its filter (`podium.log=` on the kernel command line).
+
+use podium_init::log_filter::{ENVIRONMENT_VARIABLE, KERNEL_PARAMETER};
+use podium_init::recorder::kmsg::Voice;
+use podium_init::stderr;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
+
+/// What is logged. Two libraries tell more than an operator wants to read.
+const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
+/// The kernel's log, from which the flight recorder has its lines.
+static KERNEL_LOG: Voice = Voice::new("node");
+
+/// The target prefixes of the daemon's own crates, for which the target `node` stands in a filter.
+const NODE_TARGETS: [&str; 5] =
+    ["podium_node", "podium_backup_service", "podium_membership", "podium_pki", "podium_upgrade"];
+
+/// Logs to the console and to the kernel's log, by [`LOG_FILTER`] and what the kernel's command line adds to it.
+pub(crate) fn start() {
+    let added = std::env::var(ENVIRONMENT_VARIABLE).unwrap_or_default();
+    let (filter, refused) = match log_filter(&added) {
+        Ok(filter) => (filter, None),
+        Err(error) => (EnvFilter::new(LOG_FILTER), Some(error)),
+    };
+    // The store aborts the process right after it logs a fatal error.
+    let console = (|| stderr::Writer::Flushed)
+        .with_filter(|event| event.target() == "podium_store::fatal")
+        .or_else(|| stderr::Writer::Queued);
+    // Without the time: early in a boot the clock may be years off.
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(false)
+        .log_internal_errors(false)
+        .with_writer(console.and(|| &KERNEL_LOG))
+        .without_time()
+        .init();
+    if let Some(error) = refused {
+        tracing::warn!(
+            "{KERNEL_PARAMETER}={added} on the kernel's command line is ignored: {error}"
+        );
+    }
+}
+
+/// [`LOG_FILTER`] and more directives. Of two for the same target the later one counts, so those that are added may
+/// also replace.
+fn log_filter(added: &str) -> Result<EnvFilter, ParseError> {
+    let expand = |directive: &str| match directive.strip_prefix("node") {
+        Some(level) if level.is_empty() || level.starts_with('=') => {
+            NODE_TARGETS.map(|target| format!("{target}{level}")).join(",")
+        }
+        Some(_) | None => directive.to_owned(),
+    };
+    let added = added.split(',').map(expand).collect::<Vec<_>>().join(",");
+    EnvFilter::builder().parse(format!("{LOG_FILTER},{added}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The directives that are in force, in alphabetical order.
+    fn directives(added: &str) -> Vec<String> {
+        let filter = log_filter(added).expect("a filter").to_string();
+        let mut directives: Vec<String> = filter.split(',').map(str::to_owned).collect();
+        directives.sort();
+        directives
+    }
+
+    #[test]
+    fn what_the_command_line_adds_leaves_the_rest_of_the_log_filter() {
+        assert_eq!(directives(""), ["hickory_server=warn", "info", "openraft=error"]);
+        assert_eq!(directives("debug"), ["debug", "hickory_server=warn", "openraft=error"]);
+        assert_eq!(
+            directives("podium_store=trace,openraft=info"),
+            ["hickory_server=warn", "info", "openraft=info", "podium_store=trace"]
+        );
+    }
+
+    #[test]
+    fn node_target_selects_the_libraries_of_the_daemon() {
+        let filter = log_filter("node=debug").expect("a filter");
+        let subscriber = tracing_subscriber::fmt().with_env_filter(filter).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            use tracing::{Level, enabled};
+            assert!(enabled!(Level::DEBUG));
+            assert!(enabled!(target: "podium_node_network::dns", Level::DEBUG));
+            assert!(enabled!(target: "podium_pki::ca", Level::DEBUG));
+            assert!(!enabled!(target: "podium_store", Level::DEBUG));
+        });
+    }
+
+    #[test]
+    fn what_is_no_log_filter_is_refused() {
+        assert!(log_filter("podium_store=loud").is_err());
+    }
+}

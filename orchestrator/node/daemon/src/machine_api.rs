@@ -1,0 +1,213 @@
+//! What is asked of machines beside their objects, for the API: what they have said, how they are, and to take an image or a config.
+//!
+//! A voter's API asks [`Machines`], which turns to this machine ([`local`]) or to another, over `podium-streams/1`
+//! ([`crate::streams`]). The words of a machine that does not answer are asked of those who keep them (`podium_node_telemetry::crash_log`).
+
+pub(crate) mod commands;
+mod connectivity;
+mod image_import;
+pub(crate) mod local;
+
+use std::future::ready;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use podium_api::Status;
+use podium_api::machines::{
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
+};
+use podium_api::streams::Connection;
+use podium_node_common::peer_session;
+use podium_node_telemetry::crash_log::keepers;
+use podium_peer::{Peers, Protocol};
+use podium_types::OsImage;
+use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_uplink::directory::Directory;
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsStream;
+
+use crate::streams::remote;
+
+/// How many others may have a machine's words: the two that should, and those that came after them when one could not, or when there
+/// were other machines.
+const ASKED: usize = 4;
+
+/// It takes milliseconds, and whoever asks many machines waits for the slowest.
+const MEASURING: Duration = Duration::from_secs(5);
+/// Files take seconds for each pod that has very many.
+const COUNTING: Duration = Duration::from_secs(60);
+
+/// All machines of the cluster.
+pub(crate) struct Machines {
+    /// This machine's name.
+    pub(crate) name: String,
+    /// This machine.
+    pub(crate) local: Arc<dyn MachineStreams>,
+    /// The way to the others.
+    pub(crate) peers: Arc<Peers>,
+    /// Their keys.
+    pub(crate) directory: watch::Receiver<Directory>,
+}
+
+impl Machines {
+    async fn open(&self, machine: &str) -> Result<TlsStream<TcpStream>, Status> {
+        let opened =
+            peer_session::open(&self.peers, &self.directory, machine, Protocol::Streams).await;
+        opened.map_err(|reason| {
+            Status::service_unavailable(format!("{machine} cannot be reached: {reason}"))
+        })
+    }
+
+    /// What `holder` has of a machine's words.
+    async fn log_at(
+        &self,
+        holder: &str,
+        machine: &str,
+        options: BootLog,
+    ) -> Result<BoxStream<'static, io::Result<Bytes>>, Status> {
+        if holder == self.name {
+            self.local.log(machine, options).await
+        } else {
+            remote::machine_log(self.open(holder).await?, machine, options).await
+        }
+    }
+}
+
+impl MachineStreams for Machines {
+    fn log<'a>(
+        &'a self,
+        machine: &'a str,
+        options: BootLog,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            let silent = match self.log_at(machine, machine, options).await {
+                Err(status) if status.code == 503 => status,
+                answer => return answer,
+            };
+            let others: Vec<String> =
+                keepers(machine, &self.directory.borrow()).take(ASKED).map(str::to_owned).collect();
+            for holder in others {
+                if let Ok(log) = self.log_at(&holder, machine, options).await {
+                    let head = format!("-- {}; this is what {holder} has of it\n", silent.message);
+                    return Ok(stream::once(ready(Ok(Bytes::from(head)))).chain(log).boxed());
+                }
+            }
+            Err(silent)
+        })
+    }
+
+    fn audit<'a>(
+        &'a self,
+        machine: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.audit(machine).await;
+            }
+            remote::machine_audit(self.open(machine).await?, machine).await
+        })
+    }
+
+    fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.report(machine).await;
+            }
+            remote::machine_report(self.open(machine).await?, machine).await
+        })
+    }
+
+    fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.order(machine, order).await;
+            }
+            remote::machine_order(self.open(machine).await?, machine, order).await
+        })
+    }
+
+    fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.backups(machine).await;
+            }
+            remote::machine_backups(self.open(machine).await?, machine).await
+        })
+    }
+
+    fn usage<'a>(
+        &'a self,
+        machine: &'a str,
+        depth: Depth,
+    ) -> BoxFuture<'a, Result<Summary, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.usage(machine, depth).await;
+            }
+            let ask =
+                async { remote::machine_usage(self.open(machine).await?, machine, depth).await };
+            let late =
+                || Status::service_unavailable(format!("{machine} does not say what it uses"));
+            let limit = if depth == Depth::Load { MEASURING } else { COUNTING };
+            tokio::time::timeout(limit, ask).await.map_err(|_| late())?
+        })
+    }
+
+    fn load_images<'a>(
+        &'a self,
+        machine: &'a str,
+        archive: ImageArchive,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.load_images(machine, archive, body).await;
+            }
+            remote::machine_archive(self.open(machine).await?, machine, archive, body).await
+        })
+    }
+
+    fn metrics<'a>(
+        &'a self,
+        machine: &'a str,
+        page: MetricsPage,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.metrics(machine, page).await;
+            }
+            let ask =
+                async { remote::machine_metrics(self.open(machine).await?, machine, page).await };
+            let late = || Status::service_unavailable(format!("{machine} does not give metrics"));
+            tokio::time::timeout(MEASURING, ask).await.map_err(|_| late())?
+        })
+    }
+
+    fn take_image<'a>(
+        &'a self,
+        machine: &'a str,
+        image: OsImage,
+        bytes: u64,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.take_image(machine, image, bytes, body).await;
+            }
+            remote::machine_image(self.open(machine).await?, machine, image, bytes, body).await
+        })
+    }
+}
+
+/// A machine does not take an image: reason, message and field of each cause.
+pub(crate) fn unfit(message: String, causes: Vec<(String, String, String)>) -> Status {
+    let mut status = Status::bad_request(message);
+    (status.code, status.reason, status.details.causes) = (422, "Invalid", causes);
+    status
+}

@@ -1,0 +1,77 @@
+//! What an administrator wants of this machine. PID 1 decides and does it; the node adds what only it can see.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use podium_api::machines::Order;
+use podium_init::protocol::{Client, Request, ShutdownKind, Wipe};
+use podium_node_common::atomic_file;
+use podium_node_common::init_client::{self, ask};
+use serde_json::{Value, json};
+
+use super::connectivity;
+
+/// Has the id of the boot in which the images were to be forgotten. Its pods stand on them, so it is done in the next one.
+const FORGET_IMAGES: &str = "/var/lib/podium/machine/forget-images";
+/// For the pods, before that.
+const GRACE: Duration = Duration::from_secs(90);
+
+/// The answer is what the API gives.
+pub(super) async fn carry_out(order: Order) -> anyhow::Result<Value> {
+    let request = match order {
+        Order::ShowConfig => return show().await,
+        Order::TryConfig { text, seconds, dry_run } => {
+            let limit = Duration::from_secs(seconds.into());
+            return Ok(json!(ask(move |init| init.configure(text, limit, dry_run)).await?));
+        }
+        Order::ShowImages | Order::UnloadImage { .. } => bail!("PID 1 knows no images"),
+        Order::ShowDrops => bail!("PID 1 knows no filter"),
+        Order::KeepConfig { digest } => Request::KeepConfig { digest },
+        Order::Reset { what } => match what.as_str() {
+            "state" => Request::Reset(Wipe::State),
+            "all" => Request::Reset(Wipe::All),
+            "images" => {
+                let boot = ask(Client::status).await?.boot_id;
+                atomic_file::replace(Path::new(FORGET_IMAGES), boot.as_bytes())
+                    .context(FORGET_IMAGES)?;
+                let reason = "its images are reset".to_owned();
+                Request::Shutdown { kind: ShutdownKind::Reboot, reason, grace: GRACE }
+            }
+            other => bail!("what: must be images, state or all, found {other:?}"),
+        },
+    };
+    ask(move |init| init.call(&request)).await?;
+    Ok(json!({}))
+}
+
+/// A node runs with one config: another one in force ends it.
+async fn show() -> anyhow::Result<Value> {
+    let (config, status) = init_client::introduce().await?;
+    let text = ask(Client::config_text).await?;
+    let mut lacks = connectivity::lacks(&config, &status.network).await;
+    match status.node.report {
+        Some(report) if report.ready => {}
+        report => drop(lacks.insert("cluster".to_owned(), report.unwrap_or_default().message)),
+    }
+    Ok(json!({
+        "text": text,
+        "digest": status.config.digest,
+        "onTrial": status.config.on_trial,
+        "undone": status.config.undone,
+        "lacks": lacks,
+    }))
+}
+
+/// Removes the folder of the images, if that was asked for in another boot than this one.
+pub(crate) fn forget_images(folder: &Path, boot: &str) -> io::Result<()> {
+    if atomic_file::read(Path::new(FORGET_IMAGES))?.is_none_or(|asked| asked == boot.as_bytes()) {
+        return Ok(());
+    }
+    if folder.exists() {
+        std::fs::remove_dir_all(folder)?;
+    }
+    tracing::info!("the images are forgotten");
+    std::fs::remove_file(FORGET_IMAGES)
+}

@@ -1,0 +1,95 @@
+//! What a machine does not reach with its config. A cluster on one Ethernet would not miss any of it before the next pod wants an image.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, join_all};
+use podium_init::config::{MachineConfig, Mirror, Proxy};
+use podium_init::protocol::NetworkStatus;
+use podium_node_common::http_client;
+use podium_tls::Trust;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{sleep, timeout};
+
+/// What answers at all has done so by then, also under emulation.
+const PATIENCE: Duration = Duration::from_secs(4);
+/// Who serves the root (RFC 1035, 4.1). Whatever is answered shows that somebody is there.
+const QUESTION: [u8; 17] = [0x50, 0x6f, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+
+/// Why not, by what it is. The names are the same under any config, so that two can be compared.
+pub(super) async fn lacks(
+    config: &MachineConfig,
+    network: &NetworkStatus,
+) -> BTreeMap<String, String> {
+    let mut looks: Vec<(String, BoxFuture<'_, anyhow::Result<()>>)> = vec![
+        ("router".to_owned(), router(network.gateways.first().copied()).boxed()),
+        ("resolver".to_owned(), resolver(&network.nameservers).boxed()),
+    ];
+    looks.extend(config.machine.proxy.as_ref().map(|it| ("proxy".to_owned(), proxy(it).boxed())));
+    for mirror in config.registries.iter().flat_map(|registry| &registry.mirrors) {
+        let own = config.machine.certificates.as_deref();
+        looks.push((format!("mirror {}", mirror.url), registry(mirror, own).boxed()));
+    }
+    let looks = looks.into_iter().map(|(name, look)| async {
+        let seen = timeout(PATIENCE, look).await.context("it does not answer").flatten();
+        seen.err().map(|error| (name, format!("{error:#}")))
+    });
+    join_all(looks).await.into_iter().flatten().collect()
+}
+
+/// A router need answer nothing but who has its address. Of IPv6 that is not looked at.
+async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
+    let address = address.context("there is no default route")?;
+    // To the port that discards, so that the kernel asks.
+    to(address, 9).await?.send(&[]).await?;
+    let is_known = |line: &str| {
+        let mut words = line.split_whitespace();
+        words.next() == Some(&address.to_string()) && words.nth(1) != Some("0x0")
+    };
+    while address.is_ipv4() && !std::fs::read_to_string("/proc/net/arp")?.lines().any(is_known) {
+        sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
+    ensure!(!servers.is_empty(), "there is none");
+    let ask = async |server: IpAddr| {
+        let socket = to(server, 53).await?;
+        socket.send(&QUESTION).await?;
+        socket.recv(&mut [0; 512]).await
+    };
+    futures::future::select_ok(servers.iter().map(|server| Box::pin(ask(*server)))).await?;
+    Ok(())
+}
+
+async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
+    let url: reqwest::Url = proxy.url.parse()?;
+    let place = url.host_str().zip(url.port_or_known_default()).context("it has no host")?;
+    TcpStream::connect(format!("{}:{}", place.0, place.1)).await?;
+    Ok(())
+}
+
+/// Any answer will do: most want to know who asks.
+async fn registry(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result<()> {
+    let trust = match &mirror.ca_pem {
+        _ if mirror.insecure_skip_verify => Trust::skip_verify(),
+        Some(ca) => Trust::only(ca)?,
+        None => http_client::trust(certificates),
+    };
+    http_client::client(trust)?
+        .get(format!("{}/v2/", mirror.url.trim_end_matches('/')))
+        .send()
+        .await?;
+    Ok(())
+}
+
+async fn to(address: IpAddr, port: u16) -> std::io::Result<UdpSocket> {
+    let any: IpAddr = if address.is_ipv4() { [0; 4].into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect((address, port)).await?;
+    Ok(socket)
+}

@@ -1,0 +1,241 @@
+//! This machine: its flight recorder, what PID 1 says of it, and its other slot.
+
+use std::fmt::Write as _;
+use std::future::ready;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use jiff::Timestamp;
+use podium_api::machines::{
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
+};
+use podium_api::streams::Connection;
+use podium_api::{Status, audit};
+use podium_images::Images;
+use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
+use podium_init::recorder::kmsg::Line;
+use podium_init::recorder::{self, Boot, COPIES};
+use podium_node_telemetry::crash_log::KernelLog;
+use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::{OsImage, OsRefusal};
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+
+use super::{commands, image_import};
+
+/// Where the API of a voter has the files of the audit log. They stay when it votes no more.
+pub(crate) const AUDIT_FOLDER: &str = "/var/lib/podium/audit";
+
+/// Puts an image of so many bytes into the other slot, or says which checks it has failed.
+pub(crate) type TakeImage =
+    dyn Fn(OsImage, u64, ImageBody) -> BoxFuture<'static, Result<(), Vec<OsRefusal>>> + Send + Sync;
+
+/// Says what the machine and its pods use.
+pub(crate) type Measure = dyn Fn(Depth) -> BoxFuture<'static, io::Result<Summary>> + Send + Sync;
+
+/// Writes one of its pages for Prometheus.
+pub(crate) type Metrics =
+    dyn Fn(MetricsPage) -> BoxFuture<'static, io::Result<String>> + Send + Sync;
+
+/// Begins a session about a backup.
+pub(crate) type Hold = dyn Fn() -> Connection + Send + Sync;
+
+/// This machine.
+pub(crate) struct ThisMachine {
+    /// Its name.
+    pub(crate) name: String,
+    /// Its flight recorder, with what it keeps of others.
+    pub(crate) recorder: PathBuf,
+    /// What happens to an image.
+    pub(crate) take_image: Box<TakeImage>,
+    /// The images of its containers.
+    pub(crate) images: Images,
+    /// Who measures it.
+    pub(crate) measure: Box<Measure>,
+    /// Who has its metrics.
+    pub(crate) metrics: Box<Metrics>,
+    /// Its part in backups.
+    pub(crate) hold: Box<Hold>,
+}
+
+impl MachineStreams for ThisMachine {
+    fn log<'a>(
+        &'a self,
+        machine: &'a str,
+        options: BootLog,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            let (own, of) = (machine == self.name, machine.to_owned());
+            let recorder = self.recorder.clone();
+            let read = spawn_blocking(move || Page::read(&recorder, own, &of, options));
+            let page = read.await.map_err(Status::internal)?.map_err(Status::bad_request)?;
+            let text = stream::once(ready(Ok(Bytes::from(page.text))));
+            if !(own && options.follow && options.boot == 0) {
+                return Ok(text.boxed());
+            }
+            let log = KernelLog::open().map_err(Status::internal)?;
+            Ok(text.chain(follow(log, page.until)).boxed())
+        })
+    }
+
+    fn audit<'a>(
+        &'a self,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async { audit::files::read(AUDIT_FOLDER.into()).await.map_err(Status::internal) })
+    }
+
+    fn report<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move {
+            let asked = spawn_blocking(|| Client::connect(SOCKET)?.status()).await;
+            let status = asked.map_err(Status::internal)?.map_err(Status::internal)?;
+            serde_json::to_value(without_secrets(status)).map_err(Status::internal)
+        })
+    }
+
+    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(async move {
+            match order {
+                Order::ShowDrops => {
+                    podium_node_network::network_policy_enforcement::drops::show().await
+                }
+                Order::ShowImages => image_import::show(self.images.clone()).await,
+                Order::UnloadImage { name } => {
+                    image_import::unload(self.images.clone(), &name).await
+                }
+                order => commands::carry_out(order)
+                    .await
+                    .map_err(|error| Status::bad_request(format!("{error:#}"))),
+            }
+        })
+    }
+
+    fn backups<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
+        Box::pin(ready(Ok((self.hold)())))
+    }
+
+    fn usage<'a>(&'a self, _: &'a str, depth: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
+        Box::pin(async move { (self.measure)(depth).await.map_err(Status::internal) })
+    }
+
+    fn load_images<'a>(
+        &'a self,
+        _: &'a str,
+        archive: ImageArchive,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>> {
+        Box::pin(async move { image_import::load(&self.images, archive, body).await })
+    }
+
+    fn metrics<'a>(
+        &'a self,
+        _: &'a str,
+        page: MetricsPage,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            let text = (self.metrics)(page).await.map_err(Status::internal)?;
+            Ok(stream::once(ready(Ok(Bytes::from(text)))).boxed())
+        })
+    }
+
+    fn take_image<'a>(
+        &'a self,
+        machine: &'a str,
+        image: OsImage,
+        bytes: u64,
+        body: ImageBody,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let taken = (self.take_image)(image, bytes, body).await;
+            taken.map_err(|refusals| Status::refused_image(machine, &refusals))
+        })
+    }
+}
+
+/// What is shown of a boot at once.
+#[derive(Debug)]
+struct Page {
+    text: String,
+    /// When its last line was said.
+    until: Option<Duration>,
+}
+
+impl Page {
+    fn read(recorder: &Path, own: bool, machine: &str, options: BootLog) -> Result<Self, String> {
+        let boots = match own {
+            true => recorder::boots(recorder),
+            false => recorder::boots(&recorder.join(COPIES).join(machine)),
+        };
+        let back = usize::try_from(i64::from(options.boot).saturating_neg()).map_err(|_| {
+            "the last boot is 0, the one before it -1, and so on; there are none to come".to_owned()
+        })?;
+        let boot = boots.get(back).ok_or_else(|| {
+            format!("{} boots of {machine} are kept, and that is not among them", boots.len())
+        })?;
+        // Of others it is known only if they came back and told.
+        let end = match own {
+            true => (back > 0).then(|| boot.cause()),
+            false => boot.evidence().end,
+        };
+        Ok(Self::new(boot, end, options.tail_lines))
+    }
+
+    fn new(boot: &Boot, end: Option<String>, tail_lines: Option<u64>) -> Self {
+        let lines = boot.lines();
+        let shown =
+            tail_lines.map_or(usize::MAX, |lines| usize::try_from(lines).unwrap_or(usize::MAX));
+        let mut text = String::new();
+        if tail_lines.is_none() {
+            let began = i64::try_from(boot.about.began).unwrap_or_default();
+            let began = Timestamp::from_second(began).unwrap_or_default();
+            let _ = writeln!(text, "-- {} booted at {began}", boot.about.version);
+        }
+        push(&mut text, lines.get(lines.len().saturating_sub(shown)..).unwrap_or_default());
+        if let Some(end) = end {
+            let _ = writeln!(text, "-- how it ended: {end}");
+        }
+        Self { text, until: lines.last().map(|line| line.at) }
+    }
+}
+
+fn push(text: &mut String, lines: &[Line]) {
+    for line in lines {
+        let _ = writeln!(text, "{line}");
+    }
+}
+
+/// What is said from now on.
+fn follow(log: KernelLog, shown: Option<Duration>) -> BoxStream<'static, io::Result<Bytes>> {
+    let parts = stream::try_unfold(log, move |mut log| async move {
+        loop {
+            let mut lines = log.lines().await?;
+            lines.retain(|line| shown.is_none_or(|shown| line.at > shown));
+            if !lines.is_empty() {
+                let mut text = String::new();
+                push(&mut text, &lines);
+                return Ok::<_, io::Error>(Some((Bytes::from(text), log)));
+            }
+        }
+    });
+    parts.boxed()
+}
+
+/// Whoever may see how a machine is may not see its config, of which a problem can quote a value.
+fn without_secrets(mut status: MachineStatus) -> MachineStatus {
+    for problem in &mut status.config.problems {
+        problem.reason.truncate(rule(&problem.reason).len());
+    }
+    status
+}
+
+/// What must be, without what was found.
+fn rule(reason: &str) -> &str {
+    reason.split_once(", found ").map_or(reason, |(rule, _)| rule)
+}
+
+#[cfg(test)]
+mod tests;

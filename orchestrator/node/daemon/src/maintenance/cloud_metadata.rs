@@ -1,0 +1,148 @@
+//! The user data of a cloud's machine, from the metadata service of that cloud. Which one it is, the firmware says: nobody is asked on
+//! other machines, where anybody could answer.
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_init::hardware::firmware_says;
+use podium_node_common::http_client;
+
+/// All of them are there.
+pub(super) const ADDRESS: &str = "http://169.254.169.254";
+/// No cloud takes more than 256 KiB.
+const BYTES_MAX: usize = 512 << 10;
+
+/// A cloud's service.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Service {
+    /// What the firmware says, and a part of that.
+    known_by: (&'static str, &'static str),
+    path: &'static str,
+    /// By which it knows that no browser was tricked into asking.
+    proof: Proof,
+    is_base64: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Proof {
+    None,
+    Header(&'static str, &'static str),
+    /// Amazon's IMDSv2.
+    Token,
+}
+
+const fn plain(
+    known_by: (&'static str, &'static str),
+    path: &'static str,
+    proof: Proof,
+) -> Service {
+    Service { known_by, path, proof, is_base64: false }
+}
+
+const SERVICES: [Service; 8] = [
+    plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", Proof::Token),
+    // Its older machines, on Xen: `4.11.amazon`.
+    plain(("product_version", ".amazon"), "/latest/user-data", Proof::Token),
+    plain(
+        ("product_name", "Google Compute Engine"),
+        "/computeMetadata/v1/instance/attributes/user-data",
+        Proof::Header("Metadata-Flavor", "Google"),
+    ),
+    Service {
+        // Azure; Hyper-V elsewhere has another.
+        known_by: ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
+        path: "/metadata/instance/compute/userData?api-version=2021-01-01&format=text",
+        proof: Proof::Header("Metadata", "true"),
+        is_base64: true,
+    },
+    Service {
+        known_by: ("chassis_asset_tag", "OracleCloud.com"),
+        path: "/opc/v2/instance/metadata/user_data",
+        proof: Proof::Header("Authorization", "Bearer Oracle"),
+        is_base64: true,
+    },
+    plain(("product_name", "OpenStack"), "/openstack/latest/user_data", Proof::None),
+    plain(("sys_vendor", "Hetzner"), "/hetzner/v1/userdata", Proof::None),
+    plain(("sys_vendor", "DigitalOcean"), "/metadata/v1/user-data", Proof::None),
+];
+
+/// That of the cloud which this machine is in.
+pub(super) fn of_this_machine() -> Option<Service> {
+    SERVICES.into_iter().find(|it| firmware_says(it.known_by.0).contains(it.known_by.1))
+}
+
+impl Service {
+    /// None if the machine was given none.
+    pub(super) async fn user_data(
+        self,
+        client: &reqwest::Client,
+        address: &str,
+    ) -> anyhow::Result<Option<String>> {
+        let request = client.get(format!("{address}{}", self.path));
+        let request = match self.proof {
+            Proof::None => request,
+            Proof::Header(name, value) => request.header(name, value),
+            Proof::Token => {
+                let asked = client.put(format!("{address}/latest/api/token"));
+                let asked = asked.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
+                let token =
+                    http_client::body(asked, BYTES_MAX).await?.context("there is no token")?;
+                request.header("X-aws-ec2-metadata-token", token)
+            }
+        };
+        let body = http_client::body(request, BYTES_MAX).await?.unwrap_or_default();
+        let body = if self.is_base64 { STANDARD.decode(body.trim_ascii())? } else { body };
+        Ok(Some(podium_init::config::text_from_bytes(&body)?)
+            .filter(|text| !text.trim().is_empty()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// What the clouds' documents say of their services, as far as user data goes.
+    fn answer(request: &str) -> (u16, &'static str) {
+        let has = |header: &str| request.to_lowercase().contains(&format!("\r\n{header}"));
+        match request.split(" HTTP").next().unwrap_or_default() {
+            "PUT /latest/api/token" if has("x-aws-ec2-metadata-token-ttl-seconds:") => (200, "t0"),
+            "GET /latest/user-data" if has("x-aws-ec2-metadata-token: t0") => (200, "a: b"),
+            asked if asked.contains("/computeMetadata/") && has("metadata-flavor: google") => {
+                (404, "no")
+            }
+            asked if asked.contains("/userData?") && has("metadata: true") => (200, "YTogYg==\n"),
+            "GET /hetzner/v1/userdata" => (200, ""),
+            _ => (401, ""),
+        }
+    }
+
+    #[tokio::test]
+    async fn user_data_is_there_or_is_not_and_a_refusal_is_neither() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = format!("http://{}", listener.local_addr().expect("an address"));
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = [0; 4096];
+                let length = stream.read(&mut request).await.expect("a request");
+                let (status, body) = answer(&String::from_utf8_lossy(&request[..length]));
+                let answer = format!("HTTP/1.1 {status} \r\nconnection: close\r\n\r\n{body}");
+                stream.write_all(answer.as_bytes()).await.expect("an answer");
+            }
+        });
+        let client = http_client::client(http_client::trust(None)).expect("a client");
+        let [amazon, _, google, azure, oracle, _, hetzner, _] = SERVICES;
+        let given = Some(Some("a: b".to_owned()));
+        for (service, expected) in [
+            (amazon, &given),
+            (azure, &given),
+            (google, &Some(None)),
+            (hetzner, &Some(None)),
+            (oracle, &None),
+        ] {
+            assert_eq!(&service.user_data(&client, &address).await.ok(), expected, "{service:?}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! This node's pods: what the store says of them, told to the agent.
+
+use std::sync::Arc;
+
+use futures::future::select_all;
+use podium_agent::{Agent, Change};
+use podium_store::{Record, StoreHandle, WatchEvent};
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey};
+use podium_uplink::follow::{Follower, News};
+
+/// What the volumes of claims depend on, besides Secrets and the node's own Node.
+const STORAGE: [GroupResource; 4] = [
+    resources::PERSISTENT_VOLUME_CLAIMS,
+    resources::PERSISTENT_VOLUMES,
+    resources::VOLUME_ATTACHMENTS,
+    resources::CSI_DRIVERS,
+];
+
+/// Tells the agent about pods and what they refer to; never returns.
+pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String) -> ! {
+    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+    let mut watched = follow(resources::PODS);
+    let mut config_maps = follow(resources::CONFIG_MAPS);
+    let mut secrets = follow(resources::SECRETS);
+    let mut trust_bundles = follow(resources::CLUSTER_TRUST_BUNDLES);
+    let mut storage = STORAGE.map(follow);
+    let own = ObjectKey::new(resources::NODES, "", &node).storage_key();
+    let mut own = Follower::new(Arc::clone(&store), own);
+    loop {
+        let of_storage = storage.iter_mut().chain([&mut own]).map(|it| Box::pin(it.next()));
+        let changes = tokio::select! {
+            news = watched.next() => pods(&node, &news),
+            news = config_maps.next() => named(&news, |namespace, name| Change::ConfigMap { namespace, name }),
+            news = secrets.next() => named(&news, |namespace, name| Change::Secret { namespace, name }),
+            (news, ..) = select_all(of_storage) => keys(&news).map(Change::Storage).collect(),
+            _ = trust_bundles.next() => vec![Change::TrustBundles],
+        };
+        for change in changes {
+            agent.take(change).await;
+        }
+    }
+}
+
+/// What the news say of this node's pods.
+fn pods(node: &str, news: &News) -> Vec<Change> {
+    match news {
+        News::All(records) => {
+            let bound = records.iter().filter_map(|record| bound(node, record));
+            vec![Change::AllPods(bound.collect())]
+        }
+        News::Changes(events) => events.iter().filter_map(|event| change(node, event)).collect(),
+    }
+}
+
+/// A pod may be gone, or be another node's: both mean that this node has none of its name.
+fn change(node: &str, event: &WatchEvent) -> Option<Change> {
+    if let Some(pod) = event.record.as_ref().and_then(|record| bound(node, record)) {
+        return Some(Change::Pod(pod));
+    }
+    let ObjectKey { namespace, name, .. } = ObjectKey::parse(&event.key)?;
+    Some(Change::PodRemoved { namespace, name })
+}
+
+/// The pod, if it is bound to this node.
+fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
+    let mut pod: Pod = match serde_json::from_slice(&record.value) {
+        Ok(pod) => pod,
+        Err(error) => {
+            tracing::error!(key = %record.key, %error, "a pod does not fit its kind");
+            return None;
+        }
+    };
+    if pod.spec.as_ref()?.node_name.as_deref() != Some(node) {
+        return None;
+    }
+    pod.metadata.resource_version = Some(record.mod_revision.0.to_string());
+    Some(Arc::new(pod))
+}
+
+/// The agent reads what it needs; it is only told which names to look at again.
+fn named(news: &News, change: impl Fn(String, String) -> Change) -> Vec<Change> {
+    keys(news).map(|key| change(key.namespace, key.name)).collect()
+}
+
+fn keys(news: &News) -> impl Iterator<Item = ObjectKey> {
+    let keys: Vec<&str> = match news {
+        News::All(records) => records.iter().map(|record| &*record.key).collect(),
+        News::Changes(events) => events.iter().map(|event| &*event.key).collect(),
+    };
+    keys.into_iter().filter_map(ObjectKey::parse)
+}

@@ -1,0 +1,157 @@
+//! When a member gets a new key for its log and snapshots: its first as soon as no version that it could go back to minds, the next
+//! after a month, or when its Machine asks for one. The store does the rest; docs/at-rest.md says what that is good for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_init::protocol::SlotsStatus;
+use podium_membership::startup::now_seconds;
+use podium_store::{FeatureLevel, KeyStatus, Store, StoreHandle as _, TokioRuntime};
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, STORE_KEY, StoreKey, object};
+use podium_upgrade::Shelf;
+use podium_uplink::follow::Follower;
+use serde_json::Value;
+use tokio::sync::watch;
+
+/// What was deleted can be found on a disk for so long at most. A rotation costs a snapshot and one file of the log.
+const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The wall clock may be set, so nobody waits for a day of it.
+const LOOK: Duration = Duration::from_secs(60);
+/// While the store gets rid of a key, which takes it a second or two.
+const LOOK_SOON: Duration = Duration::from_millis(250);
+
+/// What it is decided by.
+#[derive(Clone, Copy, Debug, Default)]
+struct Facts {
+    key: Option<KeyStatus>,
+    /// The number that an administrator asks for, or 0.
+    asked: u64,
+    /// Whether the version that runs stays.
+    blessed: bool,
+    /// The feature level that all versions in the machine's slots read, if it has slots.
+    slots_read: Option<u32>,
+    now_seconds: u64,
+}
+
+impl Facts {
+    fn wants_a_key(self) -> bool {
+        let Some(key) = self.key else {
+            let all_read = self.slots_read.is_some_and(|it| it >= FeatureLevel::ENCRYPTED.0);
+            return self.blessed && (all_read || self.asked > 0);
+        };
+        // One from the future was made by a clock that was wrong, and would stay until its time.
+        let is_old = key.made_seconds.abs_diff(self.now_seconds) >= LIFE.as_secs();
+        key.alone && (is_old || key.number < self.asked)
+    }
+}
+
+/// Looks after the key of one member.
+pub(crate) struct Rotator {
+    /// Of its Machine.
+    pub(crate) name: String,
+    pub(crate) store: Arc<Store<TokioRuntime>>,
+    pub(crate) shelf: watch::Receiver<Shelf>,
+    /// Whether STATE is encrypted.
+    pub(crate) sealed: bool,
+}
+
+impl Rotator {
+    /// Never returns. `told` is for `Machine.status.storeKey`.
+    pub(crate) async fn run(mut self, told: watch::Sender<Option<StoreKey>>) -> ! {
+        let own = ObjectKey::new(resources::MACHINES, "", self.name.clone()).storage_key();
+        let mut machines = Follower::new(self.store.clone(), own.clone());
+        loop {
+            let facts = self.facts(&own);
+            if facts.wants_a_key() {
+                match self.store.rotate_key(facts.asked, facts.now_seconds).await {
+                    Ok(()) => tracing::info!("the store is written with a new key from now on"),
+                    Err(error) => tracing::warn!("{:#}", anyhow::Error::new(error)),
+                }
+            }
+            let now = self.status();
+            let pause = if now.as_ref().is_some_and(|it| it.rotating) { LOOK_SOON } else { LOOK };
+            told.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+            tokio::select! {
+                _ = machines.next() => {}
+                Ok(()) = self.shelf.changed() => {}
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    /// As its Machine has it.
+    pub(crate) fn status(&self) -> Option<StoreKey> {
+        let KeyStatus { number, made_seconds, alone } = self.store.key()?;
+        let made = i64::try_from(made_seconds).ok().and_then(|it| Timestamp::from_second(it).ok());
+        let number = i64::try_from(number).unwrap_or(i64::MAX);
+        Some(StoreKey { number, made_at: made.map(Time), rotating: !alone, sealed: self.sealed })
+    }
+
+    fn facts(&self, own: &str) -> Facts {
+        let view = self.store.local();
+        let machine = view.get(own).and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
+        let asked = machine.and_then(|it| object::annotation(&it, STORE_KEY)?.parse::<u32>().ok());
+        let shelf = self.shelf.borrow();
+        Facts {
+            key: self.store.key(),
+            asked: asked.map_or(0, u64::from),
+            blessed: shelf.running.blessed,
+            slots_read: shelf.store_level,
+            now_seconds: now_seconds(),
+        }
+    }
+}
+
+/// Whether a machine has no other version to go back to. One that was just installed has none, although it is on trial; of one that is
+/// neither blessed nor in a slot, nobody knows.
+pub(crate) fn is_the_only_version(slots: &SlotsStatus) -> bool {
+    slots.other.is_none() && (slots.blessed || slots.partition.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_init::os_image::OsVersion;
+    use podium_init::protocol::OtherSlot;
+
+    use super::*;
+
+    #[test]
+    fn a_machine_that_was_just_installed_encrypts_from_its_start_and_an_upgraded_one_does_not() {
+        let new = SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() };
+        assert!(is_the_only_version(&new));
+        assert!(is_the_only_version(&SlotsStatus { blessed: true, ..SlotsStatus::default() }));
+        assert!(!is_the_only_version(&SlotsStatus::default()));
+        let other = Some(OtherSlot { version: OsVersion::default(), failed: None });
+        assert!(!is_the_only_version(&SlotsStatus { other, blessed: true, ..new }));
+    }
+
+    #[test]
+    fn the_first_key_waits_for_the_version_before_to_go_or_for_a_word_and_never_comes_on_trial() {
+        for (blessed, slots_read, asked, wanted) in [
+            (true, Some(3), 0, true),
+            (true, Some(2), 0, false),
+            (true, None, 0, false),
+            (true, Some(2), 1, true),
+            (true, None, 1, true),
+            (false, Some(2), 1, false),
+        ] {
+            let facts = Facts { blessed, slots_read, asked, ..Facts::default() };
+            assert_eq!(facts.wants_a_key(), wanted, "{facts:?}");
+        }
+    }
+
+    #[test]
+    fn a_key_is_followed_by_another_when_it_is_old_or_a_higher_one_is_asked_for() {
+        let key = KeyStatus { number: 4, made_seconds: 100 * 86_400, alone: true };
+        let wants = |key, asked, day: u64| {
+            Facts { key: Some(key), asked, now_seconds: day * 86_400, ..Facts::default() }
+                .wants_a_key()
+        };
+        assert!(!wants(key, 4, 129) && !wants(key, 0, 99));
+        assert!(wants(key, 5, 100) && wants(key, 0, 130) && wants(key, 0, 1));
+        assert!(!wants(KeyStatus { alone: false, ..key }, 5, 130));
+    }
+}

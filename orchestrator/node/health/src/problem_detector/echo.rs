@@ -1,0 +1,257 @@
+//! Datagrams that another machine answers with its time: UDP, at the port of peers.
+//!
+//! ```text
+//!  kind (1) · round (4) · place of the asked in that round (1) · size of the question (2) · time in ms (8) · seal (32) · zeros
+//! ```
+//!
+//! Only questions have zeros, so no answer is larger than what asked for it; and nothing is answered that is not sealed with the
+//! cluster's token. A version that does not know of this answers nothing, and nothing is said about it.
+
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::time::InstantExt as _;
+use ring::hmac;
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use super::path_mtu::SMALL_BYTES;
+
+const WORDS_BYTES: usize = 16;
+const SEALED_BYTES: usize = WORDS_BYTES + 32;
+/// Of IP and UDP. In IPv6 the smallest packet is that much larger than it says.
+const IPV4_HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
+const IPV6_HEADERS_BYTES: usize = IPV4_HEADERS_BYTES + 20;
+const QUESTION: u8 = 1;
+const ANSWER: u8 = 2;
+/// More than a round asks for.
+const WAITING_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Words {
+    kind: u8,
+    round: u32,
+    place: u8,
+    size: u16,
+    time_milliseconds: i64,
+}
+
+/// An answer, and when it came by both clocks.
+type Arrival = (Words, Instant, i64);
+
+/// What one machine has answered in a round.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Answers {
+    /// Which questions.
+    pub(super) sizes: Vec<u16>,
+    /// How many milliseconds this clock is ahead of that one, give or take how many.
+    pub(super) clock: Option<(i64, u64)>,
+}
+
+/// Asks, and answers for as long as it is there.
+pub(super) struct Echo {
+    socket: Arc<UdpSocket>,
+    key: hmac::Key,
+    round: u32,
+    arrivals: mpsc::Receiver<Arrival>,
+}
+
+impl Echo {
+    /// At all addresses of both families, or of IPv4 where the kernel has no other.
+    pub(super) fn open(port: u16, token: &[u8]) -> io::Result<Self> {
+        let of = |domain| Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));
+        let (socket, any) = match of(Domain::IPV6) {
+            Ok(socket) => {
+                socket.set_only_v6(false)?;
+                (socket, IpAddr::V6(Ipv6Addr::UNSPECIFIED))
+            }
+            Err(_) => (of(Domain::IPV4)?, IpAddr::from([0; 4])),
+        };
+        // Announcements come to the same port, and are another socket's.
+        socket.set_reuse_address(true)?;
+        socket.set_multicast_all_v4(false)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&SocketAddr::new(any, port).into())?;
+        let socket = Arc::new(UdpSocket::from_std(socket.into())?);
+        let own = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token), b"podium node 1: echo");
+        let key = hmac::Key::new(hmac::HMAC_SHA256, own.as_ref());
+        let (arrived, arrivals) = mpsc::channel(WAITING_MAX);
+        tokio::spawn(listen(Arc::clone(&socket), key.clone(), arrived));
+        // So that answers to an earlier process are none to this one.
+        let round = getrandom::u32().unwrap_or_default();
+        Ok(Self { socket, key, round, arrivals })
+    }
+
+    /// Sends each machine packets of its sizes. Waits until all have answered their last one, `patience` at most, and then a fifth of
+    /// that for what was overtaken.
+    pub(super) async fn ask(
+        &mut self,
+        asked: &[(SocketAddr, Vec<u16>)],
+        patience: Duration,
+    ) -> Vec<Answers> {
+        self.round = self.round.wrapping_add(1);
+        while self.arrivals.try_recv().is_ok() {}
+        let began = Instant::now();
+        for ((address, sizes), place) in asked.iter().zip(0..=u8::MAX) {
+            let headers_bytes =
+                if address.is_ipv4() { IPV4_HEADERS_BYTES } else { IPV6_HEADERS_BYTES };
+            for &size in sizes {
+                let words =
+                    Words { kind: QUESTION, round: self.round, place, size, time_milliseconds: 0 };
+                let mut bytes = seal(words, &self.key);
+                bytes.resize(usize::from(size).saturating_sub(headers_bytes).max(SEALED_BYTES), 0);
+                // Linux takes an address of IPv4 as it is, also on a socket of both families.
+                send(&self.socket, &bytes, *address);
+            }
+        }
+        let mut all = vec![Answers::default(); asked.len()];
+        let mut missing: usize = asked.iter().map(|(_, sizes)| sizes.len()).sum();
+        let mut until = began.saturating_add(patience);
+        while missing > 0
+            && let Ok(Some((words, at, own))) = timeout_at(until, self.arrivals.recv()).await
+        {
+            let is_new = |it: &&mut Answers| !it.sizes.contains(&words.size);
+            let answers = all.get_mut(usize::from(words.place)).filter(is_new);
+            let Some(answers) = answers.filter(|_| words.round == self.round) else { continue };
+            missing -= 1;
+            answers.sizes.push(words.size);
+            let half = i64::try_from(at.duration_since(began).as_millis() / 2).unwrap_or(i64::MAX);
+            let ahead = own.saturating_sub(half).saturating_sub(words.time_milliseconds);
+            answers.clock.get_or_insert((ahead, half.unsigned_abs()));
+            if all.iter().all(|it| it.sizes.contains(&SMALL_BYTES)) {
+                until = until.min(at.saturating_add(patience.checked_div(5).unwrap_or_default()));
+            }
+        }
+        all
+    }
+}
+
+/// Answers questions and hands on answers, until nobody takes them any more.
+async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<Arrival>) {
+    // The kernel cuts off the zeros.
+    let mut bytes = [0; SEALED_BYTES];
+    loop {
+        let received = tokio::select! {
+            received = socket.recv_from(&mut bytes) => received,
+            () = arrived.closed() => return,
+        };
+        let Ok((SEALED_BYTES, from)) = received else { continue };
+        let Some(words) = open(&bytes, &key) else { continue };
+        let time_milliseconds = Timestamp::now().as_millisecond();
+        match words.kind {
+            QUESTION => {
+                let answer = Words { kind: ANSWER, time_milliseconds, ..words };
+                send(&socket, &seal(answer, &key), from);
+            }
+            // More than were asked for are repeated ones.
+            ANSWER => drop(arrived.try_send((words, Instant::now(), time_milliseconds))),
+            _ => {}
+        }
+    }
+}
+
+/// What cannot be sent at once is lost, as on the way.
+fn send(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) {
+    let _ = SockRef::from(socket).send_to(bytes, &to.into());
+}
+
+fn seal(words: Words, key: &hmac::Key) -> Vec<u8> {
+    let mut bytes = vec![words.kind];
+    bytes.extend(words.round.to_be_bytes());
+    bytes.push(words.place);
+    bytes.extend(words.size.to_be_bytes());
+    bytes.extend(words.time_milliseconds.to_be_bytes());
+    let seal = hmac::sign(key, &bytes);
+    bytes.extend(seal.as_ref());
+    bytes
+}
+
+fn open(bytes: &[u8], key: &hmac::Key) -> Option<Words> {
+    let (words, seal) = bytes.split_first_chunk::<WORDS_BYTES>()?;
+    hmac::verify(key, words, seal).ok()?;
+    let [kind, a, b, c, d, place, high, low, time @ ..] = *words;
+    Some(Words {
+        kind,
+        round: u32::from_be_bytes([a, b, c, d]),
+        place,
+        size: u16::from_be_bytes([high, low]),
+        time_milliseconds: i64::from_be_bytes(time),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const ANY: u16 = 0;
+
+    fn address(socket: &UdpSocket) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, socket.local_addr().expect("an address").port()).into()
+    }
+
+    #[test]
+    fn the_bytes_stay_as_they_are_and_none_can_be_changed() {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
+        let words = Words { kind: ANSWER, round: 3, place: 4, size: 1500, time_milliseconds: 7 };
+        let sealed = seal(words, &key);
+        assert_eq!(sealed[..WORDS_BYTES], [2, 0, 0, 0, 3, 4, 5, 220, 0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!((sealed.len(), open(&sealed, &key)), (SEALED_BYTES, Some(words)));
+        for at in 0..sealed.len() {
+            let mut changed = sealed.clone();
+            changed[at] ^= 1;
+            assert_eq!((open(&changed, &key), open(&sealed[..at], &key)), (None, None));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_machine_with_the_token_answers_every_size_and_another_none() {
+        let [mut asker, peer, stranger] =
+            [b"ours", b"ours", b"else"].map(|token| Echo::open(ANY, token).expect("a port"));
+        let sizes = vec![1500, SMALL_BYTES];
+        let asked = [(address(&peer.socket), sizes.clone())];
+        let answers = asker.ask(&asked, Duration::from_secs(60)).await;
+        assert_eq!(answers[0].sizes, sizes);
+        let (ahead, error) = answers[0].clock.expect("its time");
+        assert!(
+            ahead.unsigned_abs() <= error + 1000,
+            "one clock: {ahead} ms, give or take {error}"
+        );
+        let asked = [(address(&stranger.socket), sizes)];
+        assert!(asker.ask(&asked, Duration::from_millis(100)).await[0].sizes.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_packet_is_as_large_as_it_says_and_the_time_in_its_answer_is_compared() {
+        ask_and_compare(Ipv4Addr::LOCALHOST.into(), 20 + 8).await;
+        ask_and_compare(Ipv6Addr::LOCALHOST.into(), 40 + 8).await;
+    }
+
+    async fn ask_and_compare(at: IpAddr, headers_bytes: usize) {
+        let mut asker = Echo::open(ANY, b"ours").expect("a port");
+        let (peer, key) = (UdpSocket::bind((at, ANY)).await.expect("a port"), asker.key.clone());
+        let asked = [(peer.local_addr().expect("an address"), vec![1500])];
+        let answer = async {
+            let mut bytes = [0; 2000];
+            let (length, from) = peer.recv_from(&mut bytes).await.expect("a question");
+            assert_eq!(length, 1500 - headers_bytes);
+            let question = open(&bytes[..SEALED_BYTES], &key).expect("sealed");
+            let time_milliseconds = Timestamp::now().as_millisecond() - 3_600_000;
+            let answer = Words { kind: ANSWER, time_milliseconds, ..question };
+            let old =
+                Words { round: question.round.wrapping_sub(1), time_milliseconds: 0, ..answer };
+            for words in [old, answer] {
+                peer.send_to(&seal(words, &key), from).await.expect("sent");
+            }
+        };
+        let (answers, ()) = tokio::join!(asker.ask(&asked, Duration::from_secs(60)), answer);
+        let (ahead, error) = answers[0].clock.expect("its time");
+        assert!(ahead.abs_diff(3_600_000) <= error + 1000, "{ahead} ms, give or take {error}");
+    }
+}

@@ -1,0 +1,248 @@
+//! Whether the disk of STATE is slow, by what the kernel counts of the reads, writes and flushes that happen anyway
+//! (Documentation/block/stat.rst). So a worker, which has no log to sync, knows it too.
+//!
+//! What counts is the time that the disk is busy for each request that it finishes, not how long requests wait: a sound disk under a
+//! pod that writes all it can has long queues, and is not slow. An idle disk says nothing either way. Only while it is taken for slow
+//! is something written to find out whether that is over.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use podium_node_common::atomic_file;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::{Finding, failing_disk};
+
+/// A disk that turns takes 5 to 20 ms to seek and flush. It is over at half of this.
+const SLOW: Duration = Duration::from_millis(50);
+/// So long it must have been busy with slow requests and no others: longer than a disk takes to clear its cache.
+const LASTS: Duration = Duration::from_secs(3);
+/// No disk that is well takes so long for each request, an emulated one neither…
+const DYING: Duration = Duration::from_millis(250);
+/// …while it is busy for so long without a quick one. One that hangs for two seconds now and then is only poor.
+const DYING_LASTS: Duration = Duration::from_secs(20);
+/// Each 256 KiB count as one more request: that is 5 MB a second.
+const SECTORS_A_REQUEST: u64 = 512;
+/// Looks that find it quick until it is over, and idle ones until it is tried.
+const LOOKS: u32 = 3;
+
+/// Since the boot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Counts {
+    finished: u64,
+    sectors: u64,
+    busy_milliseconds: u64,
+    /// Now.
+    in_flight: u64,
+}
+
+impl Counts {
+    fn parse(stat: &str) -> Option<Self> {
+        let numbers: Vec<u64> = stat.split_whitespace().map_while(|it| it.parse().ok()).collect();
+        let [reads, _, read, _, writes, _, written, _, in_flight, busy_milliseconds] =
+            *numbers.first_chunk::<10>()?;
+        let discards = numbers.get(11).copied().unwrap_or_default();
+        let finished = reads.saturating_add(writes).saturating_add(discards);
+        Some(Self { finished, sectors: read.saturating_add(written), busy_milliseconds, in_flight })
+    }
+}
+
+/// The judgement. Pure.
+#[derive(Debug, Default)]
+struct Pace {
+    disk: String,
+    factor: u32,
+    /// How long it has been busy since it last was quick, and what it has finished in that time.
+    slow: (Duration, u64),
+    /// How long it has been busy since it last did better than [`DYING`].
+    dying: Duration,
+    quick_looks: u32,
+    idle_looks: u32,
+    told: Option<Finding>,
+}
+
+impl Pace {
+    fn learn(&mut self, before: Counts, now: Counts, between: Duration) {
+        let finished = now.finished.saturating_sub(before.finished);
+        let hangs = finished == 0 && before.in_flight > 0 && now.in_flight > 0;
+        let counted = now.busy_milliseconds.saturating_sub(before.busy_milliseconds);
+        let busy = if hangs { between } else { Duration::from_millis(counted).min(between) };
+        let work =
+            finished.saturating_add(now.sectors.saturating_sub(before.sectors) / SECTORS_A_REQUEST);
+        let each = busy.checked_div(u32::try_from(work).unwrap_or(u32::MAX)).unwrap_or(busy);
+        let limit = SLOW.saturating_mul(self.factor);
+        self.idle_looks = if finished == 0 && !hangs { self.idle_looks.wrapping_add(1) } else { 0 };
+        if each >= DYING.max(limit) {
+            self.dying = self.dying.saturating_add(busy);
+        } else if finished > 0 {
+            self.dying = Duration::ZERO;
+        }
+        if each >= limit {
+            self.slow = (self.slow.0.saturating_add(busy), self.slow.1.saturating_add(finished));
+            self.quick_looks = 0;
+        } else if finished > 0 {
+            self.slow = (Duration::ZERO, 0);
+            let is_quick = each < limit.checked_div(2).unwrap_or_default();
+            self.quick_looks = if is_quick { self.quick_looks.saturating_add(1) } else { 0 };
+        }
+        if self.quick_looks >= LOOKS {
+            self.told = None;
+        } else if self.told.is_none() && self.slow.0 >= LASTS.saturating_mul(self.factor) {
+            self.told = Some(self.finding());
+        }
+    }
+
+    fn finding(&self) -> Finding {
+        let (disk, (busy, finished)) = (&self.disk, self.slow);
+        let (reason, message) = match busy.as_millis().checked_div(finished.into()) {
+            Some(each) => {
+                ("SlowRequests", format!("its disk {disk} takes {each} ms for each read or write"))
+            }
+            None => {
+                let seconds = busy.as_secs();
+                ("RequestHangs", format!("its disk {disk} has finished nothing in {seconds} s"))
+            }
+        };
+        Finding { condition: "DiskSlow", reason, message }
+    }
+
+    fn dying(&self) -> Option<Finding> {
+        let Finding { message, .. } = self.told.as_ref()?;
+        let lasts = DYING_LASTS.saturating_mul(self.factor);
+        let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
+        (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
+    }
+
+    /// Whether nobody would notice that it is over unless something is written.
+    fn wants_a_write(&self) -> bool {
+        self.told.is_some() && (self.quick_looks > 0 || self.idle_looks % LOOKS == LOOKS - 1)
+    }
+}
+
+/// Reads the counts of one disk.
+pub(super) struct Gauge {
+    stat: PathBuf,
+    scratch: PathBuf,
+    last: Option<(Counts, Instant)>,
+    pace: Pace,
+    writing: Option<JoinHandle<()>>,
+}
+
+impl Gauge {
+    /// Of the disk that has this partition; none if the kernel does not know it. `scratch`: a file there.
+    pub(super) fn open(sys: &Path, partition: &str, scratch: PathBuf, factor: u32) -> Option<Self> {
+        let name = Path::new(partition).file_name()?;
+        let mut folder = fs::canonicalize(sys.join("class/block").join(name)).ok()?;
+        if folder.join("partition").exists() {
+            folder.pop();
+        }
+        let disk = format!("/dev/{}", folder.file_name()?.display());
+        let pace = Pace { disk, factor, ..Pace::default() };
+        Some(Self { stat: folder.join("stat"), scratch, last: None, pace, writing: None })
+    }
+
+    /// Never waits for the disk.
+    pub(super) fn look(&mut self, now: Instant) -> Option<Finding> {
+        let counts = Counts::parse(&fs::read_to_string(&self.stat).ok()?)?;
+        if let Some((before, then)) = self.last.replace((counts, now)) {
+            self.pace.learn(before, counts, now.saturating_duration_since(then));
+        }
+        if self.pace.wants_a_write() && self.writing.as_ref().is_none_or(JoinHandle::is_finished) {
+            let scratch = self.scratch.clone();
+            // How it went is in the counts.
+            self.writing =
+                Some(spawn_blocking(move || drop(atomic_file::replace(&scratch, b"\n"))));
+        }
+        self.pace.told.clone()
+    }
+
+    /// Whether it was so slow for so long, at the last look, that it is taken for dying.
+    pub(super) fn dying(&self) -> Option<Finding> {
+        self.pace.dying()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn pace(factor: u32) -> Pace {
+        Pace { disk: "/dev/sda".to_owned(), factor, ..Pace::default() }
+    }
+
+    /// What is said after so many seconds, in each of which it finished so much and was so busy.
+    fn after(pace: &mut Pace, seconds: u32, each: (u64, u64, u64)) -> Option<String> {
+        let (finished, sectors, busy_milliseconds) = each;
+        let now = Counts { finished, sectors, busy_milliseconds, in_flight: 0 };
+        (0..seconds).for_each(|_| pace.learn(Counts::default(), now, SECOND));
+        pace.told.as_ref().map(|it| it.message.clone())
+    }
+
+    #[test]
+    fn a_sound_disk_is_not_slow_however_busy_it_is() {
+        for each in [(0, 0, 0), (80, 640, 1000), (16, 40_000, 1000), (2, 16, 30)] {
+            assert_eq!(after(&mut pace(1), 100, each), None, "{each:?}");
+        }
+        assert_eq!(after(&mut pace(5), 100, (5, 40, 1000)), None, "an emulated one");
+        let stumbling = &mut pace(1);
+        for _ in 0..10 {
+            assert_eq!(after(stumbling, 2, (1, 8, 1000)), None);
+            assert_eq!(after(stumbling, 1, (50, 400, 100)), None);
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_is_so_in_the_same_words_until_it_is_seen_to_be_quick() {
+        let pace = &mut pace(1);
+        let said = after(pace, 3, (2, 16, 1000));
+        assert_eq!(said.as_deref(), Some("its disk /dev/sda takes 500 ms for each read or write"));
+        assert_eq!(after(pace, 10, (1, 8, 900)), said);
+        assert_eq!(after(pace, 10, (10, 80, 400)), said);
+        assert!(!pace.wants_a_write());
+        assert_eq!(after(pace, LOOKS - 1, (0, 0, 0)), said);
+        assert!(pace.wants_a_write());
+        assert_eq!(after(pace, LOOKS - 1, (3, 24, 6)), said);
+        assert_eq!(after(pace, 1, (3, 24, 6)), None);
+        assert!(!pace.wants_a_write());
+    }
+
+    #[test]
+    fn a_disk_is_dying_if_it_stays_very_slow_and_not_if_it_is_poor_or_hangs_now_and_then() {
+        let pace = &mut pace(1);
+        assert!(after(pace, 100, (10, 80, 1000)).is_some());
+        for _ in 0..50 {
+            after(pace, 2, (1, 8, 1000));
+            after(pace, 1, (50, 400, 100));
+        }
+        after(pace, 19, (2, 16, 1000));
+        after(pace, 100, (0, 0, 0));
+        assert_eq!(pace.dying(), None);
+        after(pace, 1, (2, 16, 1000));
+        assert_eq!(pace.dying().map(|it| it.condition), Some("DiskFailing"));
+    }
+
+    #[test]
+    fn a_request_that_hangs_is_seen_at_the_disk_of_the_partition_before_it_ends() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (sys, disk) = (folder.path(), folder.path().join("devices/vda"));
+        fs::create_dir_all(disk.join("vda2")).expect("made");
+        fs::create_dir_all(sys.join("class/block")).expect("made");
+        fs::write(disk.join("vda2/partition"), "2\n").expect("written");
+        std::os::unix::fs::symlink(disk.join("vda2"), sys.join("class/block/vda2"))
+            .expect("linked");
+        let stat = "   412   7  30210  351   96  40  5120  820    1  640  1300  0 0 0 0  31 129\n";
+        fs::write(disk.join("stat"), stat).expect("written");
+        let counts =
+            Counts { finished: 508, sectors: 35_330, busy_milliseconds: 640, in_flight: 1 };
+        assert_eq!((Counts::parse(stat), Counts::parse("1 2 3")), (Some(counts), None));
+        assert!(Gauge::open(sys, "/dev/sdb1", PathBuf::new(), 1).is_none());
+        let mut gauge = Gauge::open(sys, "/dev/vda2", PathBuf::new(), 1).expect("a disk");
+        let began = Instant::now();
+        let said = [0, 1, 2, 3].map(|at| gauge.look(began + SECOND * at).map(|it| it.message));
+        let hangs = "its disk /dev/vda has finished nothing in 3 s".to_owned();
+        assert_eq!(said, [None, None, None, Some(hangs)]);
+    }
+}

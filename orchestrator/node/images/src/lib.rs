@@ -1,0 +1,216 @@
+//! The agent's view of this machine's images, and room for them.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+pub mod peer_to_peer_protocol;
+mod peer_to_peer_pull;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_agent::{Agent, BoxFuture, ImageError, ImageStore, PulledImage};
+use podium_api::client::SharedClient;
+use podium_api::seams::Clock;
+use podium_images::{
+    Collector, Config, ContainerImage, Images, Mirror, Platform, PullError, Reference, Registry,
+    Shortage, SignatureRule, StoreError, Thresholds, credentials_for,
+};
+use podium_init::config::{self, ImageSignatures, MachineConfig};
+use podium_node_common::events;
+use podium_types::Severity;
+
+pub use peer_to_peer_pull::Neighbourhood;
+
+/// How often the disk is looked at: a few pulls side by side fill the rest of a small one in minutes.
+const LOOK: Duration = Duration::from_secs(60);
+/// The same when deleting images did not help, which a person has to hear of but not each minute.
+const LOOK_AGAIN: Duration = Duration::from_secs(300);
+
+/// The images of this machine.
+pub struct LocalImages {
+    images: Images,
+    neighbourhood: Arc<Neighbourhood>,
+}
+
+impl LocalImages {
+    pub fn new(images: Images, neighbourhood: Neighbourhood) -> Self {
+        Self { images, neighbourhood: Arc::new(neighbourhood) }
+    }
+}
+
+impl ImageStore for LocalImages {
+    fn get<'a>(
+        &'a self,
+        reference: &'a str,
+        credentials: &'a [String],
+    ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
+        Box::pin(async move {
+            let reference = parse(reference)?;
+            let found =
+                self.images.usable(&reference, &credentials_for(credentials, &reference)).await;
+            let failed = |error| ImageError::Failed(format!("{:#}", anyhow::Error::from(error)));
+            Ok(found.map_err(failed)?.map(pulled))
+        })
+    }
+
+    fn pull<'a>(
+        &'a self,
+        reference: &'a str,
+        credentials: &'a [String],
+    ) -> BoxFuture<'a, Result<PulledImage, ImageError>> {
+        Box::pin(async move {
+            let reference = parse(reference)?;
+            let found = credentials_for(credentials, &reference);
+            let attempts =
+                if found.is_empty() { vec![None] } else { found.iter().map(Some).collect() };
+            let mut last: Option<PullError> = None;
+            for attempt in attempts {
+                // What needs a pod's Secret is for the nodes of that pod alone.
+                let image = if attempt.is_some() {
+                    self.images.pull(&reference, &Platform::host(), attempt).await
+                } else {
+                    let neighbours = self.neighbourhood.having(&reference).await;
+                    self.images.pull_among(&reference, &Platform::host(), &neighbours).await
+                };
+                match image {
+                    Ok(image) => return Ok(pulled(image)),
+                    Err(error) => last = Some(error),
+                }
+                let cause = last.as_ref().and_then(PullError::last_registry_error);
+                if cause.is_some_and(|cause| !cause.depends_on_credentials()) {
+                    break;
+                }
+            }
+            let why =
+                last.map_or_else(String::new, |error| format!("{:#}", anyhow::Error::from(error)));
+            Err(ImageError::Failed(why))
+        })
+    }
+
+    fn stop_signal(&self, reference: &str) -> Option<String> {
+        pulled(self.images.get(&parse(reference).ok()?)?).stop_signal
+    }
+
+    fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>> {
+        let images = self.images.clone();
+        Box::pin(async move {
+            let listed = tokio::task::spawn_blocking(move || images.list()).await;
+            let images = match listed {
+                Ok(Ok(images)) => images,
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "cannot list the images");
+                    Vec::new()
+                }
+                Err(_) => Vec::new(),
+            };
+            images
+                .into_iter()
+                .map(|image| (vec![image.reference.to_string()], image.size_bytes))
+                .collect()
+        })
+    }
+}
+
+/// Deletes images that no pod uses when their disk fills.
+pub struct ImageCollection {
+    pub images: Images,
+    pub agent: Agent,
+    pub client: SharedClient,
+    pub clock: Arc<dyn Clock>,
+    /// The node's name.
+    pub name: String,
+}
+
+impl ImageCollection {
+    /// Goes on for as long as the node runs.
+    pub async fn run(self) -> ! {
+        let agent = self.agent.clone();
+        let in_use = move || {
+            let references = agent.images_in_use().unwrap_or_default();
+            references.iter().filter_map(|reference| reference.parse().ok()).collect()
+        };
+        let mut collector = Collector::new(self.images.clone(), Thresholds::default(), in_use);
+        loop {
+            let mut wait = LOOK;
+            if self.agent.images_in_use().is_some() {
+                let space = || self.images.disk_space();
+                let seen = collector.look(space, self.clock.now().monotonic).await;
+                if let Some((reason, message)) = trouble(seen) {
+                    tracing::warn!("{message}");
+                    let notice =
+                        events::node_notice(&self.name, Severity::Warning, reason, message);
+                    events::record(&self.client, &*self.clock, &notice).await;
+                    wait = LOOK_AGAIN;
+                }
+            }
+            tokio::time::sleep(wait).await;
+        }
+    }
+}
+
+/// What is to be told of a look at the disk, with kubelet's reasons.
+fn trouble(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
+    match seen {
+        Ok(None) => None,
+        Ok(Some(Shortage { disk, freed_bytes })) => {
+            let message = format!(
+                "The disk of images is {}% full, and deleting unused images freed only {freed_bytes} bytes. \
+                 The rest is images in use, logs, volumes or other data.",
+                disk.used_percent()
+            );
+            Some(("FreeDiskSpaceFailed", message))
+        }
+        Err(error) => {
+            let message = format!("cannot delete unused images: {:#}", anyhow::Error::from(error));
+            Some(("ImageGCFailed", message))
+        }
+    }
+}
+
+fn parse(reference: &str) -> Result<Reference, ImageError> {
+    reference.parse::<Reference>().map_err(|error| ImageError::InvalidReference(error.to_string()))
+}
+
+fn pulled(image: ContainerImage) -> PulledImage {
+    let defaults = image.defaults;
+    PulledImage {
+        reference: image.reference.to_string(),
+        digest: image.digest.to_string(),
+        entrypoint: defaults.entrypoint,
+        cmd: defaults.cmd,
+        env: defaults.env,
+        user: defaults.user,
+        working_dir: defaults.working_dir,
+        stop_signal: Some(defaults.stop_signal).filter(|signal| !signal.is_empty()),
+        volumes: defaults.volumes.into_keys().collect(),
+        layers: image.layers,
+        size_bytes: image.size_bytes,
+    }
+}
+
+/// The image puller's settings from the machine config.
+pub fn config(machine: &MachineConfig) -> Config {
+    let mirror = |mirror: &config::Mirror| Mirror {
+        url: mirror.url.clone(),
+        ca: mirror.ca_pem.clone(),
+        username: mirror.credential.as_ref().map(|it| it.username.clone()),
+        password: mirror.credential.as_ref().map(|it| it.password.clone()),
+        skip_verify: mirror.insecure_skip_verify,
+        override_path: mirror.override_path,
+    };
+    let registry = |registry: &config::Registry| Registry {
+        mirrors: registry.mirrors.iter().map(mirror).collect(),
+        skip_fallback: registry.skip_fallback,
+        ca: registry.ca_pem.clone(),
+        skip_verify: registry.insecure_skip_verify,
+        plain_http: registry.plain_http,
+    };
+    let rule = |ImageSignatures { images, keys }| SignatureRule { images, keys };
+    Config {
+        registries: machine.registries.iter().map(|it| (it.host.clone(), registry(it))).collect(),
+        certificates: machine.machine.certificates.clone().unwrap_or_default(),
+        signatures: machine.image_signatures.iter().cloned().map(rule).collect(),
+        ..Config::default()
+    }
+}

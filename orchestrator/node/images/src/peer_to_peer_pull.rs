@@ -1,0 +1,65 @@
+//! Which other machines are asked for the layers of an image: a few of those whose Node lists it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use podium_api::client::SharedClient;
+use podium_api::share::lenders;
+use podium_images::{Digest, Neighbour, Reference};
+use podium_node_common::peer_session;
+use podium_peer::{Peers, Protocol};
+use podium_store::StoreHandle;
+use podium_uplink::directory::Directory;
+use tokio::io::AsyncRead;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::peer_to_peer_protocol;
+
+/// A voter that takes longer keeps no pull waiting.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The other machines.
+pub struct Neighbourhood {
+    /// This machine's name.
+    pub name: String,
+    pub client: SharedClient,
+    pub state: Arc<dyn StoreHandle>,
+    pub peers: Arc<Peers>,
+    pub directory: watch::Receiver<Directory>,
+}
+
+impl Neighbourhood {
+    /// A worker that holds only digests of the others asks a voter.
+    pub(super) async fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn Neighbour>> {
+        let image = image.to_string();
+        let mut names = lenders(&self.state.local(), &self.name, &image);
+        if names.is_empty() {
+            names = timeout(PATIENCE, self.client.lenders(&image)).await.unwrap_or_default();
+        }
+        let machine =
+            |name| -> Box<dyn Neighbour> { Box::new(Machine { name, among: Arc::clone(self) }) };
+        names.into_iter().map(machine).collect()
+    }
+}
+
+struct Machine {
+    name: String,
+    among: Arc<Neighbourhood>,
+}
+
+impl Neighbour for Machine {
+    fn layer<'a>(
+        &'a self,
+        digest: &'a Digest,
+    ) -> BoxFuture<'a, Option<Box<dyn AsyncRead + Send + Unpin>>> {
+        Box::pin(async move {
+            let Neighbourhood { peers, directory, .. } = &*self.among;
+            let session =
+                peer_session::open(peers, directory, &self.name, Protocol::Image).await.ok()?;
+            let (_, layer) = peer_to_peer_protocol::ask(session, digest.as_str()).await.ok()?;
+            Some(Box::new(layer) as Box<dyn AsyncRead + Send + Unpin>)
+        })
+    }
+}

@@ -1,0 +1,176 @@
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
+
+use podium_init::recorder::kmsg::Reader;
+use podium_uplink::directory::Entry;
+use tempfile::TempDir;
+use tokio::io::duplex;
+use tokio::task::JoinHandle;
+
+use super::*;
+
+fn machines(names: &[&str]) -> Directory {
+    let entry = |key: &[u8]| Entry { key: key.to_vec(), ..Entry::default() };
+    names.iter().map(|name| ((*name).to_owned(), entry(name.as_bytes()))).collect()
+}
+
+#[test]
+fn each_machine_keeps_what_the_two_before_it_say() {
+    let mut four = machines(&["n1", "n2", "n3", "n4"]);
+    let of = |name: &str, machines: &Directory| -> Vec<String> {
+        keepers(name, machines).take(KEEPERS).map(str::to_owned).collect()
+    };
+    assert_eq!(of("n1", &four), ["n2", "n3"]);
+    assert_eq!(of("n3", &four), ["n4", "n1"]);
+    assert_eq!(of("n4", &four), ["n1", "n2"]);
+    // It was expelled.
+    four.insert("n4".to_owned(), Entry::default());
+    assert_eq!(of("n3", &four), ["n1", "n2"]);
+    assert!(of("n1", &machines(&["n1"])).is_empty());
+}
+
+#[test]
+fn what_machines_say_to_each_other_stays_readable() {
+    let boot = Boot {
+        id: "b".to_owned(),
+        version: "0.2.0".to_owned(),
+        kernel: "6.12".to_owned(),
+        before: Some(("a".to_owned(), "panic".to_owned())),
+    };
+    let line = Line { at: Duration::new(3, 5), text: "hi".to_owned() };
+    let said = [
+        (Said::Boot(boot), b"\x00\x01b\x050.2.0\x046.12\x01\x01a\x05panic".as_slice()),
+        (Said::Lines(vec![line]), b"\x01\x01\x03\x05\x02hi".as_slice()),
+    ];
+    for (said, bytes) in said {
+        assert_eq!(postcard::to_stdvec(&said).expect("bytes"), bytes);
+        assert_eq!(postcard::from_bytes::<Said>(bytes).expect("read"), said);
+    }
+    let noted = [
+        (Noted::Kept { until: None }, b"\x00\x00".as_slice()),
+        (Noted::Kept { until: Some(Duration::new(3, 5)) }, b"\x00\x01\x03\x05".as_slice()),
+        (Noted::Refused { why: "no".to_owned() }, b"\x01\x02no".as_slice()),
+    ];
+    for (noted, bytes) in noted {
+        assert_eq!(postcard::to_stdvec(&noted).expect("bytes"), bytes);
+        assert_eq!(postcard::from_bytes::<Noted>(bytes).expect("read"), noted);
+    }
+}
+
+/// A kernel, as far as it speaks. Each time that its log is opened, it says everything from the start.
+#[derive(Default)]
+struct Kernel {
+    said: Vec<String>,
+    readers: Vec<UnixDatagram>,
+}
+
+impl Kernel {
+    fn say(&mut self, text: &str) {
+        let record = format!("6,0,{},-;{text}\n", (self.said.len() + 1) * 1000);
+        for reader in &self.readers {
+            // One may be closed.
+            let _ = reader.send(record.as_bytes());
+        }
+        self.said.push(record);
+    }
+
+    fn log(&mut self) -> KernelLog {
+        let (kernel, device) = UnixDatagram::pair().expect("a pair");
+        device.set_nonblocking(true).expect("set");
+        for record in &self.said {
+            kernel.send(record.as_bytes()).expect("sent");
+        }
+        self.readers.push(kernel);
+        KernelLog::of(Reader::of(File::from(OwnedFd::from(device))))
+    }
+}
+
+struct Keeper {
+    folder: TempDir,
+    copies: Arc<Copies>,
+}
+
+impl Keeper {
+    fn new(machines: Directory) -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (_, machines) = watch::channel(machines);
+        let copies = Copies { name: "n2".to_owned(), folder: folder.path().to_owned(), machines };
+        Self { folder, copies: Arc::new(copies) }
+    }
+
+    /// A session of this machine, which ends with the task.
+    fn hears(
+        &self,
+        machine: &'static str,
+        boot: Boot,
+        log: KernelLog,
+    ) -> JoinHandle<Result<String, FrameError>> {
+        let (here, there) = duplex(1024);
+        let copies = Arc::clone(&self.copies);
+        tokio::spawn(async move { drop(copies.serve(there, machine).await) });
+        tokio::spawn(async move { tell_on(here, &boot, log).await })
+    }
+
+    /// Waits until the newest boot of n1 has so many lines.
+    async fn has(&self, count: usize) -> Vec<String> {
+        let known = async {
+            loop {
+                let boots = recorder::boots(&self.folder.path().join("n1"));
+                let lines = boots.first().map(recorder::Boot::lines).unwrap_or_default();
+                if lines.len() >= count {
+                    return lines.into_iter().map(|line| line.text).collect();
+                }
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, known).await.expect("the lines come")
+    }
+}
+
+fn boot(id: &str) -> Boot {
+    Boot { id: id.to_owned(), ..Boot::default() }
+}
+
+#[tokio::test]
+async fn what_is_said_is_kept_once_however_often_the_session_breaks() {
+    let (keeper, mut kernel) = (Keeper::new(machines(&["n1", "n2"])), Kernel::default());
+    kernel.say("one");
+    kernel.say("two");
+    let session = keeper.hears("n1", boot("a"), kernel.log());
+    assert_eq!(keeper.has(2).await, ["one", "two"]);
+    kernel.say("three");
+    assert_eq!(keeper.has(3).await, ["one", "two", "three"]);
+    session.abort();
+    kernel.say("four");
+    let session = keeper.hears("n1", boot("a"), kernel.log());
+    kernel.say("five");
+    assert_eq!(keeper.has(5).await, ["one", "two", "three", "four", "five"]);
+    session.abort();
+
+    let mut kernel = Kernel::default();
+    kernel.say("again");
+    let before = Some(("a".to_owned(), "panic: VFS".to_owned()));
+    let session = keeper.hears("n1", Boot { before, ..boot("b") }, kernel.log());
+    let ended = async {
+        loop {
+            let boots = recorder::boots(&keeper.folder.path().join("n1"));
+            if let [new, old] = boots.as_slice() {
+                return (new.about.boot.clone(), old.cause());
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let ended = tokio::time::timeout(PATIENCE, ended).await.expect("a second boot");
+    assert_eq!(ended, ("b".to_owned(), "panic: VFS".to_owned()));
+    session.abort();
+}
+
+#[tokio::test]
+async fn who_cannot_keep_it_says_so() {
+    let (keeper, mut kernel) = (Keeper::new(machines(&["n1", "n2"])), Kernel::default());
+    std::fs::write(keeper.folder.path().join("n1"), "in the way").expect("a file");
+    let told = keeper.hears("n1", boot("a"), kernel.log());
+    let why = told.await.expect("it ends").expect("an answer");
+    assert!(why.contains("os error"), "{why}");
+}

@@ -1,0 +1,60 @@
+//! The shipper on this machine: it does what the TelemetryExport says, and nothing while there is none.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use podium_exporter::{Cluster, Export, Shipper};
+use podium_store::StoreHandle;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::telemetry_export::CLUSTER;
+use podium_types::{GroupResource, ObjectKey, object};
+use podium_uplink::follow::Follower;
+use serde_json::Value;
+
+/// What this machine has of the cluster's state.
+pub struct Known(pub Arc<dyn StoreHandle>);
+
+/// Never returns.
+pub async fn run(shipper: Arc<Shipper>, state: Known) -> ! {
+    let prefix = ObjectKey::prefix(&resources::TELEMETRY_EXPORTS, None);
+    let mut follower = Follower::new(Arc::clone(&state.0), prefix);
+    loop {
+        let export = state.export();
+        let changed = async {
+            while state.export() == export {
+                follower.next().await;
+            }
+        };
+        tokio::select! {
+            () = shipper.ship(&export) => {}
+            () = changed => {}
+        }
+    }
+}
+
+impl Known {
+    fn export(&self) -> Export {
+        let Some(object) = self.get(resources::TELEMETRY_EXPORTS, "", CLUSTER) else {
+            return Export::default();
+        };
+        let read = object::from_value(&object["spec"]);
+        read.inspect_err(|error| tracing::error!(%error, "the TelemetryExport cannot be read"))
+            .unwrap_or_default()
+    }
+
+    fn get(&self, resource: GroupResource, namespace: &str, name: &str) -> Option<Value> {
+        let key = ObjectKey::new(resource, namespace, name).storage_key();
+        serde_json::from_slice(&self.0.local().get(&key)?.value).ok()
+    }
+}
+
+impl Cluster for Known {
+    fn pod(&self, namespace: &str, name: &str) -> Option<Value> {
+        self.get(resources::PODS, namespace, name)
+    }
+
+    fn service(&self, namespace: &str, name: &str) -> Option<IpAddr> {
+        let service = self.get(resources::SERVICES, namespace, name)?;
+        object::str_at(&service, &["spec", "clusterIP"])?.parse().ok()
+    }
+}

@@ -1,0 +1,8 @@
+//! A node's Prometheus metrics, log export and replicated crash log.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+pub mod crash_log;
+pub mod export;
+pub mod metrics;

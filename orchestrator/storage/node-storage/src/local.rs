@@ -1,0 +1,39 @@
+//! The driver `local.podium.dev`, as the agent sees it. It opens what is there, and makes nothing.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_agent::{DriverError, NodeVolume, Place, VolumeDriver, bind_mount, unmount_all};
+use podium_disks::Disks;
+
+use super::{need_module, told};
+
+/// See the module.
+pub struct LocalDriver(pub Arc<Disks>);
+
+impl VolumeDriver for LocalDriver {
+    fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
+        need_module("loop")?;
+        let place = &volume.place;
+        if volume.block {
+            let device = self.0.attach(&place.handle).map_err(told)?;
+            return bind_mount(&device, &place.staged_device(), false);
+        }
+        let folder = self.0.mount(&place.handle, &volume.mount_options).map_err(told)?;
+        bind_mount(&folder, &place.staging, false)
+    }
+
+    /// A PersistentVolume gets its capacity when its Allotment has it, open or not, so nothing is left to do.
+    fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+        Ok(())
+    }
+
+    fn unstage(&self, place: &Place) -> Result<(), DriverError> {
+        // In this order: in a file system that is mounted there, that name is a pod's.
+        unmount_all(&place.staging)?;
+        unmount_all(&place.staged_device())?;
+        // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not empty.
+        let _ = std::fs::remove_file(place.staged_device());
+        self.0.close(&place.handle).map_err(told)
+    }
+}

@@ -1,0 +1,214 @@
+//! The driver `nfs.podium.dev`, which also serves the source `nfs` of pods and of PersistentVolumes.
+//!
+//! Each pod has a mount of its own. While its server is away the pod waits, and loses nothing; only when it is deleted, and its
+//! time is over, are its calls failed, so that it can end.
+
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use podium_agent::{
+    Agent, DriverError, NodeVolume, Place, PodRef, Publication, VolumeDriver, VolumeUsage,
+    is_mount_point, unmount_all,
+};
+use podium_disks::nfs::{self, Client, Export, Mounted};
+use podium_store::{StoreHandle, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::{need_module, told};
+
+/// How often pods are looked at while there are mounts.
+const LOOK: Duration = Duration::from_secs(2);
+/// After its grace a pod is killed; by then it has been, also if the clocks differ a little.
+const KILLED: SignedDuration = SignedDuration::from_secs(2);
+/// A mount is gone from its folder at once. Taking leave of the server may take minutes, and nobody needs to see it through.
+const LEAVING: Duration = Duration::from_secs(2);
+
+/// See the module.
+pub struct NfsDriver {
+    state: Arc<dyn StoreHandle>,
+    pub(super) client: Client,
+    mounted: Notify,
+}
+
+impl NfsDriver {
+    pub fn new(state: Arc<dyn StoreHandle>) -> Self {
+        Self { state, client: Client::default(), mounted: Notify::new() }
+    }
+
+    /// Lets pods end that are deleted and wait for a server. Sleeps while nothing is mounted.
+    pub async fn release_overdue(self: Arc<Self>, agent: Agent) {
+        loop {
+            let (state, pods) = (self.state.local(), agent.residents());
+            let look = tokio::task::spawn_blocking(move || {
+                let (mounts, now) = (Mounted::all(), Timestamp::now());
+                for mount in &mounts {
+                    let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);
+                    if pods.iter().find(has_it).is_some_and(|pod| is_overdue(&state, pod, now)) {
+                        mount.interrupt_if_silent();
+                    }
+                }
+                mounts.is_empty()
+            });
+            match look.await {
+                Ok(true) => self.mounted.notified().await,
+                Ok(false) | Err(_) => tokio::time::sleep(LOOK).await,
+            }
+        }
+    }
+
+    /// With the kernel ready for it. Blocks while names are asked.
+    pub(super) fn export(
+        &self,
+        server: &str,
+        path: String,
+        options: Vec<String>,
+    ) -> Result<Export, DriverError> {
+        let address = resolve(&self.state.local(), server).map_err(DriverError)?;
+        nfs::MODULES.into_iter().try_for_each(need_module)?;
+        Ok(Export { address, path, options })
+    }
+}
+
+impl VolumeDriver for NfsDriver {
+    /// Pods share nothing of it on the node.
+    fn stage(&self, _: &NodeVolume) -> Result<(), DriverError> {
+        Ok(())
+    }
+
+    fn publish(&self, volume: &NodeVolume, to: &Publication) -> Result<(), DriverError> {
+        if is_mount_point(&to.target)? {
+            return Ok(());
+        }
+        let attribute = |name| volume.attributes.get(name).filter(|value| !value.is_empty());
+        let (Some(server), Some(share), false) =
+            (attribute("server"), attribute("share"), volume.block)
+        else {
+            let needs = "the attributes server and share, and the volumeMode Filesystem";
+            return Err(DriverError(format!("a volume of NFS needs {needs}")));
+        };
+        let path = match attribute("subDir") {
+            Some(folder) => format!("{}/{folder}", share.trim_end_matches('/')),
+            None => share.clone(),
+        };
+        let mut options = volume.mount_options.clone();
+        options.extend((to.read_only || volume.read_only).then(|| "ro".to_owned()));
+        self.client.mount(&self.export(server, path, options)?, &to.target).map_err(told)?;
+        self.mounted.notify_one();
+        Ok(())
+    }
+
+    /// It has no size.
+    fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+        Ok(())
+    }
+
+    /// The server would tell of its whole disk, or let the caller wait.
+    fn usage(&self, _: &Place, _: &Path) -> Result<Option<VolumeUsage>, DriverError> {
+        Ok(None)
+    }
+
+    fn unpublish(&self, _: &Place, target: &Path) -> Result<(), DriverError> {
+        let folder = target.to_owned();
+        match nfs::within(LEAVING, move || unmount_all(&folder)) {
+            Some(done) => done,
+            None if !is_mount_point(target)? => Ok(()),
+            None => Err(DriverError(format!("{} is still being unmounted", target.display()))),
+        }
+    }
+
+    fn unstage(&self, _: &Place) -> Result<(), DriverError> {
+        Ok(())
+    }
+}
+
+fn stored(state: &View, key: &ObjectKey) -> Option<Value> {
+    serde_json::from_slice(&state.get(&key.storage_key())?.value).ok()
+}
+
+fn is_overdue(state: &View, pod: &PodRef, now: Timestamp) -> bool {
+    let key = ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone());
+    stored(state, &key).filter(|it| object::uid(it) == pod.uid).is_none_or(|pod| {
+        object::deletion_timestamp(&pod).is_some_and(|end| now.duration_since(end) >= KILLED)
+    })
+}
+
+/// An address, a Service of the cluster, or a name that the machine's name servers know.
+fn resolve(state: &View, server: &str) -> Result<IpAddr, String> {
+    let mut host = server.trim_matches(['[', ']']).to_owned();
+    if let Some(key) = service_named(server) {
+        let service = stored(state, &key).ok_or_else(|| format!("there is no Service {server}"))?;
+        let field = |name| object::str_at(&service, &["spec", name]);
+        // The address of a pod would not be the server's for as long as the mount lasts.
+        let lasting = field("externalName").or(field("clusterIP")).filter(|it| *it != "None");
+        host = lasting.ok_or_else(|| format!("the Service {server} has no cluster IP"))?.to_owned();
+    }
+    let unknown = |why: String| format!("the address of {host} is not known: {why}");
+    let found = (host.as_str(), 0).to_socket_addrs().map_err(|it| unknown(it.to_string()))?.next();
+    found.map(|found| found.ip()).ok_or_else(|| unknown("it has none".to_owned()))
+}
+
+/// `name.namespace.svc`, with the cluster's domain or without.
+fn service_named(server: &str) -> Option<ObjectKey> {
+    let server = server.trim_end_matches('.');
+    let short = server.strip_suffix(".cluster.local").unwrap_or(server).strip_suffix(".svc")?;
+    let (name, namespace) = short.split_once('.')?;
+    Some(ObjectKey::new(resources::SERVICES, namespace, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{EphemeralStore, Operation, Transaction, TransactionId};
+    use serde_json::json;
+
+    use super::*;
+
+    fn state(objects: &[(ObjectKey, Value)]) -> View {
+        let put = |(key, object): &(ObjectKey, Value)| Operation::Put {
+            key: key.storage_key().into(),
+            value: object.to_string().into_bytes().into(),
+        };
+        let (store, operations) = (EphemeralStore::default(), objects.iter().map(put).collect());
+        let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+        futures::executor::block_on(store.transact(transaction)).expect("committed");
+        store.local()
+    }
+
+    #[test]
+    fn a_server_may_be_a_service_with_a_cluster_ip() {
+        let service = |name: &str, address: &str| {
+            (
+                ObjectKey::new(resources::SERVICES, "ns", name),
+                json!({"spec": {"clusterIP": address}}),
+            )
+        };
+        let state = state(&[service("files", "10.96.0.7"), service("headless", "None")]);
+        let found = |name| resolve(&state, name).map(|address| address.to_string());
+        assert_eq!(found("files.ns.svc.cluster.local").as_deref(), Ok("10.96.0.7"));
+        assert_eq!(found("files.ns.svc").as_deref(), Ok("10.96.0.7"));
+        assert_eq!(found("[fd00::1]").as_deref(), Ok("fd00::1"));
+        assert!(found("headless.ns.svc").is_err() && found("other.ns.svc").is_err());
+    }
+
+    #[test]
+    fn a_pod_is_overdue_when_its_grace_is_over_or_it_is_gone() {
+        let pod = |name: &str, metadata| {
+            (ObjectKey::new(resources::PODS, "ns", name), json!({"metadata": metadata}))
+        };
+        let ending = json!({"uid": "u", "deletionTimestamp": "1970-01-01T00:01:00Z"});
+        let state = state(&[pod("runs", json!({"uid": "u"})), pod("ends", ending)]);
+        let overdue = |name: &str, uid: &str, second| {
+            let pod = PodRef { namespace: "ns".into(), name: name.into(), uid: uid.into() };
+            is_overdue(&state, &pod, Timestamp::from_second(second).expect("a time"))
+        };
+        assert!(!overdue("runs", "u", 99) && !overdue("ends", "u", 60));
+        assert!(
+            overdue("ends", "u", 62) && overdue("runs", "earlier", 0) && overdue("gone", "u", 0)
+        );
+    }
+}

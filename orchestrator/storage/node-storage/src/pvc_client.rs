@@ -1,0 +1,77 @@
+//! The agent's way to the objects of storage, and its figures of claims for Prometheus.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use podium_agent::{BoxFuture, PodVolumeUsage, StorageApi, StorageError, VolumeUsage};
+use podium_api::client::{Refusal, SharedClient};
+use podium_store::StoreHandle;
+use podium_telemetry::Page;
+use podium_types::{ObjectKey, Step};
+use serde_json::Value;
+
+/// A metric: its name behind `kubelet_volume_stats_`, what it says, and where that stands.
+type Figure = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
+
+const FIGURES: [Figure; 6] = [
+    ("capacity_bytes", "How large the volume of a claim is.", |it| it.bytes.total),
+    ("used_bytes", "How much of it is taken.", |it| it.bytes.used),
+    ("available_bytes", "How much of it can still be had.", |it| it.bytes.available),
+    ("inodes", "How many files it has room for.", |it| it.inodes.total),
+    ("inodes_used", "How many it has.", |it| it.inodes.used),
+    ("inodes_free", "How many more it can have.", |it| it.inodes.available),
+];
+
+/// Reads this member's replica, and asks the API as this node.
+pub struct Storage {
+    store: Arc<dyn StoreHandle>,
+    client: SharedClient,
+}
+
+impl Storage {
+    pub fn new(store: &Arc<dyn StoreHandle>, client: &SharedClient) -> Self {
+        Self { store: Arc::clone(store), client: Arc::clone(client) }
+    }
+}
+
+impl StorageApi for Storage {
+    fn view(&self, key: &ObjectKey) -> Option<Value> {
+        serde_json::from_slice(&self.store.local().get(&key.storage_key())?.value).ok()
+    }
+
+    fn read<'a>(
+        &'a self,
+        key: &'a ObjectKey,
+    ) -> BoxFuture<'a, Result<Option<Value>, StorageError>> {
+        Box::pin(async move { self.client.get(key).await.map_err(error_of) })
+    }
+
+    fn write(&self, step: Step) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async move { self.client.call(step).await.map(drop).map_err(error_of) })
+    }
+}
+
+fn error_of(refusal: Refusal) -> StorageError {
+    match refusal.reason.as_str() {
+        "Conflict" | "AlreadyExists" => StorageError::Conflict,
+        _ if refusal.may_pass() => StorageError::Unavailable(refusal.message),
+        _ => StorageError::Refused(refusal.message),
+    }
+}
+
+/// Writes how full each claim is, once however many pods have it.
+pub fn write_figures(page: &mut Page, volumes: &[PodVolumeUsage]) {
+    let claims: BTreeMap<(&str, &str), &VolumeUsage> = volumes
+        .iter()
+        .filter_map(|it| Some(((it.pod.namespace.as_str(), it.claim.as_deref()?), &it.usage)))
+        .collect();
+    for (name, help, figure) in FIGURES.into_iter().filter(|_| !claims.is_empty()) {
+        page.gauge(&format!("kubelet_volume_stats_{name}"), help);
+        for (&(namespace, claim), usage) in &claims {
+            page.count(
+                &[("namespace", namespace), ("persistentvolumeclaim", claim)],
+                figure(usage),
+            );
+        }
+    }
+}
