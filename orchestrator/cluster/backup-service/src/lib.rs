@@ -35,8 +35,9 @@ use podium_api::streams::{Reader, Writer};
 use podium_api::{Pipeline, Status, User, calls};
 use podium_backup::Key;
 use podium_backup::wire::{Answer, Ask, FRAME_BYTES};
+use podium_control_plane::RaftStore;
 use podium_peer::frame;
-use podium_store::{Store, TokioRuntime, View};
+use podium_store::View;
 use podium_types::kinds::podium::backup_plan::{self, BackupPlan};
 use podium_types::{GroupResource, ObjectKey, Step};
 use serde::de::DeserializeOwned;
@@ -56,7 +57,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Backups {
     /// This machine's name.
     pub name: String,
-    pub store: Arc<Store<TokioRuntime>>,
+    pub store: Arc<RaftStore>,
     pub pipeline: Pipeline,
     pub machines: Arc<dyn MachineStreams>,
     /// What of the machine config the objects rest on, by the names of its fields.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::future::BoxFuture;
 use podium_backup::format::Root;
 use podium_backup::schedule::{self, Ending, Job, Next};
 use podium_backup::{Bucket, Key, Reader, Writer, surplus};
@@ -35,18 +36,20 @@ const REMOVED_AT_ONCE: usize = 16;
 
 impl Backups {
     /// Keeps to the plan whenever this member leads.
-    pub async fn run(self: Arc<Self>) {
-        self.tidy().await;
-        loop {
-            let standing = self.store.standing();
-            tokio::select! {
-                () = self.lead(standing), if standing.leads => {}
-                _ = self.store.standing_other_than(standing) => {}
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.tidy().await;
+            loop {
+                let standing = self.store.standing();
+                tokio::select! {
+                    () = self.lead(standing), if standing.leads => {}
+                    _ = self.store.standing_other_than(standing) => {}
+                }
+                if standing.leads {
+                    self.tidy().await;
+                }
             }
-            if standing.leads {
-                self.tidy().await;
-            }
-        }
+        })
     }
 
     async fn lead(&self, standing: Standing) {

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use podium_api::client::{Refusal, SharedClient};
 use podium_peer::Peers;
@@ -47,28 +48,34 @@ struct Open {
 }
 
 /// Goes on for as long as the node runs.
-pub async fn prove(state: Arc<dyn StoreHandle>, client: SharedClient, peers: Arc<Peers>) {
-    let mut machines = Follower::new(state, ObjectKey::prefix(&resources::MACHINES, None));
-    let mut open: BTreeMap<follow::Id, Open> = BTreeMap::new();
-    loop {
-        let due = open.values().map(|it| it.due).min();
-        let news = tokio::select! {
-            news = machines.next() => news,
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                round(&mut open, &client, &peers).await;
-                continue;
-            }
-        };
-        for (id, machine) in follow::with_gone::<Machine>(&news, open.keys()) {
-            match machine.as_ref().and_then(claim) {
-                Some(claim) if open.get(&id).is_some_and(|it| it.claim == claim) => {}
-                Some(claim) => {
-                    open.insert(id, Open { claim, due: Instant::now(), wait: WAIT_LEAST });
+pub fn prove(
+    state: Arc<dyn StoreHandle>,
+    client: SharedClient,
+    peers: Arc<Peers>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut machines = Follower::new(state, ObjectKey::prefix(&resources::MACHINES, None));
+        let mut open: BTreeMap<follow::Id, Open> = BTreeMap::new();
+        loop {
+            let due = open.values().map(|it| it.due).min();
+            let news = tokio::select! {
+                news = machines.next() => news,
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    round(&mut open, &client, &peers).await;
+                    continue;
                 }
-                None => drop(open.remove(&id)),
+            };
+            for (id, machine) in follow::with_gone::<Machine>(&news, open.keys()) {
+                match machine.as_ref().and_then(claim) {
+                    Some(claim) if open.get(&id).is_some_and(|it| it.claim == claim) => {}
+                    Some(claim) => {
+                        open.insert(id, Open { claim, due: Instant::now(), wait: WAIT_LEAST });
+                    }
+                    None => drop(open.remove(&id)),
+                }
             }
         }
-    }
+    })
 }
 
 /// Calls those that have been due the longest.

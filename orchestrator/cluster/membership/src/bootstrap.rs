@@ -15,10 +15,9 @@ use podium_bootstrap::{
     self, ClusterId, Fingerprint, FormError, FormationConfig, Greetings, Hello, Hellos, Host,
     Joined, MachineIdentity, MemberList, MemberSet, OtherMachines, Place, Quorum, Standing,
 };
+use podium_control_plane::RaftStore;
 use podium_peer::{Applicant, Peers, Pinned, Protocol, Services, Session};
-use podium_store::{
-    Member, MemberId, Message, Status, Store, StoreError, StoreHandle as _, TokioRuntime,
-};
+use podium_store::{Member, MemberId, Message, Status, StoreError, StoreHandle as _};
 use podium_uplink::directory;
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
@@ -44,11 +43,11 @@ pub trait JoinHandler: Send + Sync {
 /// What a node stands on.
 pub(crate) struct NodeGround {
     begun: Instant,
-    store: Arc<Store<TokioRuntime>>,
+    store: Arc<RaftStore>,
 }
 
 impl NodeGround {
-    pub(crate) fn new(store: Arc<Store<TokioRuntime>>) -> Self {
+    pub(crate) fn new(store: Arc<RaftStore>) -> Self {
         Self { begun: Instant::now(), store }
     }
 }
@@ -134,9 +133,9 @@ impl OtherMachines for Others {
 /// See the module.
 pub struct Formation {
     former: podium_bootstrap::Formation,
-    store: Arc<Store<TokioRuntime>>,
+    store: Arc<RaftStore>,
     /// The store of a worker that takes a seat.
-    pub learner: OnceLock<Arc<Store<TokioRuntime>>>,
+    pub learner: OnceLock<Arc<RaftStore>>,
     /// Whom to trust; a member keeps it as its store's membership is.
     voters: Voters,
     /// Who belongs to the store, for those who ask a member.
@@ -152,11 +151,7 @@ pub struct Formation {
 }
 
 impl Formation {
-    pub fn new(
-        founding: FormationConfig,
-        store: Arc<Store<TokioRuntime>>,
-        voters: Voters,
-    ) -> Arc<Self> {
+    pub fn new(founding: FormationConfig, store: Arc<RaftStore>, voters: Voters) -> Arc<Self> {
         let former = podium_bootstrap::Formation::new(founding);
         let (join_handler, sessions) = (OnceLock::new(), OnceLock::new());
         Arc::new(Self {
@@ -189,7 +184,7 @@ impl Formation {
 
     /// Forms the cluster with others or joins theirs, if this machine is in none; returns how it stands then: as a member or a
     /// worker.
-    pub async fn form(&self, others: &Others) -> Result<Standing, FormError> {
+    pub(crate) async fn form(&self, others: &Others) -> Result<Standing, FormError> {
         self.former.listen(Arc::new(Heard(others.peers.heard())));
         self.former.form(others).await
     }
@@ -224,7 +219,12 @@ impl Formation {
     }
 
     /// Says hello as a member, pins the members, and tells what keeps the cluster from serving; never returns.
-    pub async fn keep(self: Arc<Self>, others: Others, cluster: ClusterId, first: &[Member]) -> ! {
+    pub(crate) async fn keep(
+        self: Arc<Self>,
+        others: Others,
+        cluster: ClusterId,
+        first: &[Member],
+    ) -> ! {
         let FormationConfig { ground, patience, .. } = self.former.founding();
         let mut led = ground.now();
         loop {

@@ -16,6 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
 use podium_init::protocol::{Client, Status};
 use podium_init::slots::Partition;
@@ -37,22 +38,24 @@ pub struct Netboot {
 
 impl Netboot {
     /// Returns on a worker, whose threads go on, or if it cannot begin.
-    pub async fn run(self) -> anyhow::Result<()> {
-        let status = ask(Client::status).await?;
-        let mut links = status.network.links.iter();
-        let link = links.find(|link| link.addresses.iter().any(|it| it.address.is_ipv4()));
-        let link = link.context("it has no address of IPv4")?.name.clone();
-        let image = tokio::task::spawn_blocking(move || copy_image(&status)).await??;
-        pxe_server::serve(&link, image, self.addresses.clone()).context("its ports")?;
-        tracing::info!("blank machines on {link} are booted");
-        let Some(client) = self.client else { return Ok(()) };
-        let desk = pending_machines::Desk {
-            client,
-            state: self.state,
-            addresses: self.addresses,
-            config: ask(Client::config_text).await?,
-        };
-        desk.run(&link).await
+    pub fn run(self) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(async move {
+            let status = ask(Client::status).await?;
+            let mut links = status.network.links.iter();
+            let link = links.find(|link| link.addresses.iter().any(|it| it.address.is_ipv4()));
+            let link = link.context("it has no address of IPv4")?.name.clone();
+            let image = tokio::task::spawn_blocking(move || copy_image(&status)).await??;
+            pxe_server::serve(&link, image, self.addresses.clone()).context("its ports")?;
+            tracing::info!("blank machines on {link} are booted");
+            let Some(client) = self.client else { return Ok(()) };
+            let desk = pending_machines::Desk {
+                client,
+                state: self.state,
+                addresses: self.addresses,
+                config: ask(Client::config_text).await?,
+            };
+            desk.run(&link).await
+        })
     }
 }
 

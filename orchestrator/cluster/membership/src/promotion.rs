@@ -18,8 +18,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::future::pending;
 use podium_bootstrap::{ClusterId, Joined, MemberList, Place, Seat, StandingFiles, Turn};
+use podium_control_plane::RaftStore;
 use podium_peer::{Peers, Pinned};
-use podium_store::{MemberId, Store, StoreHandle as _, TokioRuntime};
+use podium_store::{MemberId, StoreHandle as _};
 use podium_uplink::worker::{AnyVoter, Dial as _, members};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -86,12 +87,7 @@ impl Seating {
     }
 
     /// On a machine with a replica: returns when it has no seat any more, and is a worker on its disk. `place` is what it needs as one.
-    pub async fn hold(
-        &self,
-        store: &Store<TokioRuntime>,
-        others: &AnyVoter,
-        place: Joined,
-    ) -> &'static str {
+    pub async fn hold(&self, store: &RaftStore, others: &AnyVoter, place: Joined) -> &'static str {
         loop {
             tokio::select! {
                 () = sleep(ASK) => {}
@@ -112,12 +108,7 @@ impl Seating {
     }
 
     /// Whether a list says that this member is none any more; it is a worker on its disk then.
-    pub async fn has_left(
-        &self,
-        store: &Store<TokioRuntime>,
-        told: &MemberList,
-        place: &Joined,
-    ) -> bool {
+    pub async fn has_left(&self, store: &RaftStore, told: &MemberList, place: &Joined) -> bool {
         let (at, membership) = store.settled_members();
         let (mut at, me) = (Place::from(at), store.status().member);
         // Its log may have told it itself, and then the others know no more.
@@ -176,7 +167,7 @@ impl Seating {
         }
     }
 
-    async fn open(&self, member: MemberId) -> anyhow::Result<Arc<Store<TokioRuntime>>> {
+    async fn open(&self, member: MemberId) -> anyhow::Result<Arc<RaftStore>> {
         let disk = self.options.disk()?;
         let folder = self.options.identity();
         if identity::member(&folder)? != Some(member) {
@@ -187,7 +178,7 @@ impl Seating {
     }
 
     /// Says who may speak to this store.
-    fn pin(&self, store: &Store<TokioRuntime>, seat: &Seat, told: &MemberList) {
+    fn pin(&self, store: &RaftStore, seat: &Seat, told: &MemberList) {
         let (at, membership) = store.settled_members();
         let logged = MemberList::new(at.into(), &membership);
         let listed = seat.speakers(told, &logged).members.iter();

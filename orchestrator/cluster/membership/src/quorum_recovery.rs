@@ -15,8 +15,9 @@ use futures::future::BoxFuture;
 use podium_api::Status;
 use podium_api::http::Recovery;
 use podium_bootstrap::Fingerprint;
+use podium_control_plane::RaftStore;
 use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
-use podium_store::{Member, MemberId, Store, StoreHandle as _, TokioRuntime};
+use podium_store::{Member, MemberId, StoreHandle as _};
 use podium_types::time::print_time;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -34,7 +35,7 @@ pub struct Recoverer {
     /// Knows who is there.
     pub former: Arc<Formation>,
     /// This voter's replica.
-    pub store: Arc<Store<TokioRuntime>>,
+    pub store: Arc<RaftStore>,
     /// Begins the node anew.
     pub anew: Anew,
 }

@@ -13,14 +13,12 @@ use anyhow::Context as _;
 use futures::future::BoxFuture;
 use podium_bootstrap::{ClusterId, Joined, MachineIdentity, Standing};
 use podium_bootstrap::{FormationConfig, Host as _, StandingFiles};
+use podium_control_plane::{RaftStore, StoreOptions};
 use podium_controllers::health::Timings;
 use podium_node_common::atomic_file;
 use podium_peer::{Config as PeerConfig, Pace, Peers, Pinned};
 use podium_store::disk::os::OsDisk;
-use podium_store::{
-    Config as StoreConfig, Encryption, Member, MemberId, Message, Role, Store, StoreHandle as _,
-    TokioRuntime, Transport, TransportError,
-};
+use podium_store::{Member, MemberId, Message, Role, StoreHandle as _, Transport, TransportError};
 use podium_uplink::voters::{self, Voters};
 use podium_uplink::way::{Direct, Trunks, Way};
 use tokio::sync::watch;
@@ -97,7 +95,7 @@ pub struct Opened {
     folder: PathBuf,
     files: StandingFiles,
     standing: Standing,
-    store: Arc<Store<TokioRuntime>>,
+    store: Arc<RaftStore>,
     ground: Arc<NodeGround>,
     way: Arc<Late>,
     options: Options,
@@ -111,7 +109,7 @@ pub struct Cluster {
     /// Which cluster.
     pub id: ClusterId,
     /// Its replica; that of a worker is blank, and shut down.
-    pub store: Arc<Store<TokioRuntime>>,
+    pub store: Arc<RaftStore>,
     /// A worker's place.
     pub joined: Option<Joined>,
     /// Where that is kept.
@@ -300,20 +298,15 @@ pub(crate) async fn open_store(
     disk: OsDisk,
     member: MemberId,
     way: Arc<Late>,
-) -> anyhow::Result<Arc<Store<TokioRuntime>>> {
-    let begins_seconds = options.encrypts.then(now_seconds);
-    let encryption = Some(Encryption { random: Encryption::system_random, begins_seconds });
-    let mut settings = StoreConfig { encryption, ..StoreConfig::new(member) };
+) -> anyhow::Result<Arc<RaftStore>> {
     // Alone, nobody else can lead: there is nothing to be patient for. Who was alone once may have met others since.
-    if options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty() {
-        let factor = options.factor.max(1);
-        settings.timings.heartbeat = settings.timings.heartbeat.saturating_mul(factor);
-        settings.timings.election_min = settings.timings.election_min.saturating_mul(factor);
-        settings.timings.election_max = settings.timings.election_max.saturating_mul(factor);
-        settings.timings.request =
-            settings.timings.request.max(settings.timings.election_max.saturating_mul(5));
-    }
-    let store = Store::<TokioRuntime>::open(settings, Arc::new(disk), way).await;
+    let has_peers = options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty();
+    let options = StoreOptions {
+        member,
+        factor: if has_peers { options.factor } else { 1 },
+        first_key_seconds: options.encrypts.then(now_seconds),
+    };
+    let store = podium_control_plane::open_store(options, disk, way).await;
     Ok(Arc::new(store.context("open the store")?))
 }
 

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use futures::future::BoxFuture;
 use podium_api::rotation::Ring;
 use podium_api::seams::{Ids as _, SystemIds};
 use podium_api::{auth, changes};
@@ -119,12 +120,14 @@ impl Authority {
     }
 
     /// Is what the store says from now on.
-    pub async fn follow(self: Arc<Self>, store: Arc<dyn StoreHandle>) -> ! {
-        loop {
-            let seen = store.local().revision();
-            self.take(&*store);
-            changes::of(&*store, &[self.purpose.key], seen).await;
-        }
+    pub fn follow(self: Arc<Self>, store: Arc<dyn StoreHandle>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let seen = store.local().revision();
+                self.take(&*store);
+                changes::of(&*store, &[self.purpose.key], seen).await;
+            }
+        })
     }
 
     /// Is what the store says now, if that can be read.

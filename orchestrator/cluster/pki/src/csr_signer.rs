@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::future::BoxFuture;
 use podium_api::auth::certificate_request::{CLIENT_SIGNER, CertificateRequest};
 use podium_api::{Pipeline, User, auth, calls};
 use podium_node_common::quarantine;
@@ -49,27 +50,29 @@ enum Verdict {
 }
 
 /// Signs whenever this member leads; never returns.
-pub async fn run(signer: Signer) -> ! {
-    let store = Arc::clone(signer.pipeline.store());
-    loop {
-        let standing = store.standing();
-        if !standing.leads {
-            store.standing_other_than(standing).await;
-            continue;
-        }
-        let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
-        let mut requests = Follower::new(Arc::clone(&store), prefix);
+pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let store = Arc::clone(signer.pipeline.store());
         loop {
-            let news = tokio::select! {
-                news = requests.next() => news,
-                _ = store.standing_other_than(standing) => break,
-            };
-            if !signer.settle_all(&news).await {
-                tokio::time::sleep(RETRY).await;
-                break;
+            let standing = store.standing();
+            if !standing.leads {
+                store.standing_other_than(standing).await;
+                continue;
+            }
+            let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
+            let mut requests = Follower::new(Arc::clone(&store), prefix);
+            loop {
+                let news = tokio::select! {
+                    news = requests.next() => news,
+                    _ = store.standing_other_than(standing) => break,
+                };
+                if !signer.settle_all(&news).await {
+                    tokio::time::sleep(RETRY).await;
+                    break;
+                }
             }
         }
-    }
+    })
 }
 
 impl Signer {

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use podium_node_common::atomic_file;
 use podium_uplink::worker::{Dial, NoCertificate, certify};
 use rcgen::{CertificateParams, KeyPair};
@@ -104,47 +105,50 @@ impl Keeper {
     }
 
     /// Keeps it for ever; `held` has the end of the certificate that is on the disk.
-    pub async fn run(self, held: watch::Sender<Option<OffsetDateTime>>) -> ! {
-        let renewal = Renewal::of(NODE_LIFE);
-        let mut published = self.published.clone();
-        published.mark_unchanged();
-        let mut until = self.read().map(|held| held.until);
-        // When one came that has looked wrong ever since, by both clocks.
-        let mut issued: Option<(Instant, OffsetDateTime)> = None;
-        loop {
-            held.send_if_modified(|known| std::mem::replace(known, until) != until);
-            let now = (self.now)();
-            // By a clock that has been set since, it may be wrong for another reason: it is over.
-            issued = issued.filter(|(_, then)| {
-                now.unix_timestamp().abs_diff(then.unix_timestamp()) < 24 * 3600
-            });
-            issued = issued.filter(|_| until.is_some_and(|until| renewal.is_due(until, now)));
-            let age = issued.map(|(issued, _)| issued.elapsed());
-            let due = until.is_none_or(|until| renewal.is_due_of_another(until, now, age));
-            let wait = match due {
-                false => self.pace.look,
-                true => match self.renew().await {
-                    Ok(new) => {
-                        tracing::info!(until = %new.until.date(), "this node has a new certificate");
-                        (until, issued) = (Some(new.until), Some((Instant::now(), (self.now)())));
-                        continue;
-                    }
-                    Err(error @ NoCredential::Certificate(NoCertificate::Unreachable(_))) => {
-                        tracing::debug!("{:#}", anyhow::Error::from(error));
-                        self.pace.retry
-                    }
-                    Err(error) => {
-                        let error = anyhow::Error::from(error);
-                        tracing::warn!("this node's certificate is not renewed: {error:#}");
-                        self.pace.refused
-                    }
-                },
-            };
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                Ok(()) = published.changed() => until = self.read().map(|held| held.until),
+    pub fn run(self, held: watch::Sender<Option<OffsetDateTime>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let renewal = Renewal::of(NODE_LIFE);
+            let mut published = self.published.clone();
+            published.mark_unchanged();
+            let mut until = self.read().map(|held| held.until);
+            // When one came that has looked wrong ever since, by both clocks.
+            let mut issued: Option<(Instant, OffsetDateTime)> = None;
+            loop {
+                held.send_if_modified(|known| std::mem::replace(known, until) != until);
+                let now = (self.now)();
+                // By a clock that has been set since, it may be wrong for another reason: it is over.
+                issued = issued.filter(|(_, then)| {
+                    now.unix_timestamp().abs_diff(then.unix_timestamp()) < 24 * 3600
+                });
+                issued = issued.filter(|_| until.is_some_and(|until| renewal.is_due(until, now)));
+                let age = issued.map(|(issued, _)| issued.elapsed());
+                let due = until.is_none_or(|until| renewal.is_due_of_another(until, now, age));
+                let wait = match due {
+                    false => self.pace.look,
+                    true => match self.renew().await {
+                        Ok(new) => {
+                            tracing::info!(until = %new.until.date(), "this node has a new certificate");
+                            (until, issued) =
+                                (Some(new.until), Some((Instant::now(), (self.now)())));
+                            continue;
+                        }
+                        Err(error @ NoCredential::Certificate(NoCertificate::Unreachable(_))) => {
+                            tracing::debug!("{:#}", anyhow::Error::from(error));
+                            self.pace.retry
+                        }
+                        Err(error) => {
+                            let error = anyhow::Error::from(error);
+                            tracing::warn!("this node's certificate is not renewed: {error:#}");
+                            self.pace.refused
+                        }
+                    },
+                };
+                tokio::select! {
+                    () = tokio::time::sleep(wait) => {}
+                    Ok(()) = published.changed() => until = self.read().map(|held| held.until),
+                }
             }
-        }
+        })
     }
 
     /// What is on the disk, if it is a credential of this node by the authority as it is now.

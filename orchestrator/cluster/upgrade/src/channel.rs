@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use futures::future::BoxFuture;
 use podium_api::{Pipeline, User, calls};
 use podium_images::{Images, Place};
 use podium_types::kind::resources;
@@ -40,20 +41,24 @@ pub struct Channel {
 
 impl Channel {
     /// Looks again and again while this member leads; never returns.
-    pub async fn run(self) -> ! {
-        loop {
-            let standing = self.pipeline.store().standing();
-            if !standing.leads {
-                self.pipeline.store().standing_other_than(standing).await;
-                continue;
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let standing = self.pipeline.store().standing();
+                if !standing.leads {
+                    self.pipeline.store().standing_other_than(standing).await;
+                    continue;
+                }
+                match self.look().await {
+                    Ok(Some(version)) => {
+                        tracing::info!(%version, "the channel has a later version")
+                    }
+                    Ok(None) => {}
+                    Err(reason) => tracing::warn!("the channel of new versions: {reason}"),
+                }
+                tokio::time::sleep(INTERVAL).await;
             }
-            match self.look().await {
-                Ok(Some(version)) => tracing::info!(%version, "the channel has a later version"),
-                Ok(None) => {}
-                Err(reason) => tracing::warn!("the channel of new versions: {reason}"),
-            }
-            tokio::time::sleep(INTERVAL).await;
-        }
+        })
     }
 
     /// Gives the version that was written into the object, if there is a later one.

@@ -33,14 +33,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
+use podium_control_plane::RaftStore;
 use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
 use podium_init::protocol::SlotsStatus;
 use podium_init::slots::{Partition, SlotsError};
 use podium_node_common::{init_client, readiness};
 use podium_node_images::peer_to_peer_protocol::{self, Held};
 use podium_peer::frame::FrameError;
-use podium_store::{FeatureLevel, Store, TokioRuntime};
+use podium_store::FeatureLevel;
 use podium_types::kind::resources;
 use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, OsImage, OsOrder, OsRefusal, OsSlot, OsStatus};
@@ -91,7 +93,7 @@ pub struct Parts {
     /// The lowest level of programs that read this machine's config.
     pub config: u32,
     /// Its own copy of the store, if it has one.
-    pub member: Option<Arc<Store<TokioRuntime>>>,
+    pub member: Option<Arc<RaftStore>>,
     /// On STATE: where the order is noted that was booted last.
     pub note: PathBuf,
 }
@@ -184,46 +186,48 @@ impl Os {
 
     /// Does what the order of this machine says; never returns. Begins when the machine is `registered`: to read the slots is work that
     /// is not to hold up a boot.
-    pub async fn run(self: Arc<Self>, mut registered: watch::Receiver<bool>) -> ! {
-        // The sender lives as long as the node.
-        let _ = registered.wait_for(|registered| *registered).await;
-        let own = ObjectKey::new(resources::MACHINES, "", self.name()).storage_key();
-        let mut machines = Follower::new(Arc::clone(&self.parts.sources.state), own.clone());
-        let (mut slots, mut shelf) = (self.parts.slots.clone(), self.shelf.subscribe());
-        let (mut progress, mut has_loader) = (Progress::default(), false);
-        let mut tried = Tried::read(&self.parts.note);
-        self.look().await;
-        loop {
-            has_loader = has_loader || self.renew_loader().await;
-            match (self.tell(&progress, tried), progress.order.clone()) {
-                (Act::Fetch, Some(order)) if progress.is_due() => {
-                    let os = Arc::clone(&self);
-                    progress.work.spawn(async move { os.fetch(&order).await });
+    pub fn run(self: Arc<Self>, mut registered: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // The sender lives as long as the node.
+            let _ = registered.wait_for(|registered| *registered).await;
+            let own = ObjectKey::new(resources::MACHINES, "", self.name()).storage_key();
+            let mut machines = Follower::new(Arc::clone(&self.parts.sources.state), own.clone());
+            let (mut slots, mut shelf) = (self.parts.slots.clone(), self.shelf.subscribe());
+            let (mut progress, mut has_loader) = (Progress::default(), false);
+            let mut tried = Tried::read(&self.parts.note);
+            self.look().await;
+            loop {
+                has_loader = has_loader || self.renew_loader().await;
+                match (self.tell(&progress, tried), progress.order.clone()) {
+                    (Act::Fetch, Some(order)) if progress.is_due() => {
+                        let os = Arc::clone(&self);
+                        progress.work.spawn(async move { os.fetch(&order).await });
+                    }
+                    (Act::Boot, Some(order)) if progress.is_due() => {
+                        let why = self.boot(&order, &mut tried).await;
+                        progress.put_off(why);
+                        continue;
+                    }
+                    (Act::Fetch | Act::Boot | Act::Nothing, _) => {}
                 }
-                (Act::Boot, Some(order)) if progress.is_due() => {
-                    let why = self.boot(&order, &mut tried).await;
-                    progress.put_off(why);
-                    continue;
+                let due = progress.due.filter(|_| progress.work.is_empty());
+                tokio::select! {
+                    news = machines.next() => if let Some(order) = order_in(&news, &own) {
+                        progress.follow(order);
+                    },
+                    Ok(()) = slots.changed() => self.look().await,
+                    Ok(()) = shelf.changed() => {}
+                    Some(ended) = progress.work.join_next() => match ended {
+                        Ok(Ok(())) => progress.done(),
+                        Ok(Err(why)) => progress.put_off(why),
+                        Err(error) => progress.put_off(NotTaken::Broken(error.to_string())),
+                    },
+                    () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                        progress.due = None;
+                    }
                 }
-                (Act::Fetch | Act::Boot | Act::Nothing, _) => {}
             }
-            let due = progress.due.filter(|_| progress.work.is_empty());
-            tokio::select! {
-                news = machines.next() => if let Some(order) = order_in(&news, &own) {
-                    progress.follow(order);
-                },
-                Ok(()) = slots.changed() => self.look().await,
-                Ok(()) = shelf.changed() => {}
-                Some(ended) = progress.work.join_next() => match ended {
-                    Ok(Ok(())) => progress.done(),
-                    Ok(Err(why)) => progress.put_off(why),
-                    Err(error) => progress.put_off(NotTaken::Broken(error.to_string())),
-                },
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    progress.due = None;
-                }
-            }
-        }
+        })
     }
 
     /// Takes an image that somebody sends, `bytes` long, into the other slot. Nothing is written if it is refused.

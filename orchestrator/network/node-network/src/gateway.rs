@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use futures::future::select_all;
 use podium_api::seams::Clock;
 use podium_gateway::table::{Endpoints, Table};
@@ -56,15 +57,17 @@ struct Served {
 
 impl Gateway {
     /// Never returns.
-    pub async fn run(mut self) -> ! {
-        // Until then the store here may be older than the table of a process that an earlier node has left.
-        self.progress.first_programmed().await;
-        self.process.adopt().await;
-        loop {
-            self.rest().await;
-            self.progress.routed(0);
-            self.serve().await;
-        }
+    pub fn run(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // Until then the store here may be older than the table of a process that an earlier node has left.
+            self.progress.first_programmed().await;
+            self.process.adopt().await;
+            loop {
+                self.rest().await;
+                self.progress.routed(0);
+                self.serve().await;
+            }
+        })
     }
 
     /// Returns when there is something to serve.

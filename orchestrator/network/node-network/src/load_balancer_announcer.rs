@@ -78,44 +78,46 @@ struct Kernel {
 
 impl Announcer {
     /// Never returns.
-    pub async fn run(mut self) -> ! {
-        let follow = |prefix| Follower::new(Arc::clone(&self.store), prefix);
-        let mut given = follow(ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
-        let mut peers = follow(ObjectKey::prefix(&resources::BGP_PEERS, None));
-        let mut nodes = follow(self.key().storage_key());
-        let (began, timings) = (Instant::now(), self.board.timings());
-        let (mut known, mut kernel) = (Known::default(), Kernel::default());
-        let (mut belief, mut routers) = (Belief::new(timings), Routers::default());
-        let (mut confirming, mut offering) = (Fuse::terminated(), Fuse::terminated());
-        loop {
-            let (mine, now) = (known.mine(self.board.name()), began.elapsed());
-            let standing = belief.standing(self.silence(), now);
-            if belief.may_ask() && known.given.is_some() && confirming.is_terminated() {
-                confirming = self.confirm(&mine).fuse();
+    pub fn run(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let follow = |prefix| Follower::new(Arc::clone(&self.store), prefix);
+            let mut given = follow(ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
+            let mut peers = follow(ObjectKey::prefix(&resources::BGP_PEERS, None));
+            let mut nodes = follow(self.key().storage_key());
+            let (began, timings) = (Instant::now(), self.board.timings());
+            let (mut known, mut kernel) = (Known::default(), Kernel::default());
+            let (mut belief, mut routers) = (Belief::new(timings), Routers::default());
+            let (mut confirming, mut offering) = (Fuse::terminated(), Fuse::terminated());
+            loop {
+                let (mine, now) = (known.mine(self.board.name()), began.elapsed());
+                let standing = belief.standing(self.silence(), now);
+                if belief.may_ask() && known.given.is_some() && confirming.is_terminated() {
+                    confirming = self.confirm(&mine).fuse();
+                }
+                self.chosen.send_replace(!mine.is_empty());
+                if let Some(standing) = standing {
+                    kernel.follow(drawn(&mine), standing, now).await;
+                }
+                routers.tell(&mine, standing != Some(Standing::Sure));
+                routers.follow(&known.peers, &known.node, &self.addresses.borrow());
+                let offer = self.offer(&known, &kernel, &routers);
+                let is_offered = offer == Offer::of(&known.node.metadata);
+                if !is_offered && kernel.networks.is_some() && offering.is_terminated() {
+                    offering = self.write(&known.node, offer).fuse();
+                }
+                let rests = !known.is_in_use() && kernel.rests();
+                tokio::select! {
+                    news = given.next() => take(known.given.get_or_insert_default(), &news, identity),
+                    news = peers.next() => take(&mut known.peers, &news, identity),
+                    news = nodes.next() => known.take_node(self.board.name(), &news),
+                    holds = &mut confirming, if !confirming.is_terminated() => belief.answered(holds),
+                    () = &mut offering, if !offering.is_terminated() => {}
+                    () = routers.changed() => {}
+                    Ok(()) = self.ending.changed() => {}
+                    () = tokio::time::sleep(timings.beat), if !rests => {}
+                }
             }
-            self.chosen.send_replace(!mine.is_empty());
-            if let Some(standing) = standing {
-                kernel.follow(drawn(&mine), standing, now).await;
-            }
-            routers.tell(&mine, standing != Some(Standing::Sure));
-            routers.follow(&known.peers, &known.node, &self.addresses.borrow());
-            let offer = self.offer(&known, &kernel, &routers);
-            let is_offered = offer == Offer::of(&known.node.metadata);
-            if !is_offered && kernel.networks.is_some() && offering.is_terminated() {
-                offering = self.write(&known.node, offer).fuse();
-            }
-            let rests = !known.is_in_use() && kernel.rests();
-            tokio::select! {
-                news = given.next() => take(known.given.get_or_insert_default(), &news, identity),
-                news = peers.next() => take(&mut known.peers, &news, identity),
-                news = nodes.next() => known.take_node(self.board.name(), &news),
-                holds = &mut confirming, if !confirming.is_terminated() => belief.answered(holds),
-                () = &mut offering, if !offering.is_terminated() => {}
-                () = routers.changed() => {}
-                Ok(()) = self.ending.changed() => {}
-                () = tokio::time::sleep(timings.beat), if !rests => {}
-            }
-        }
+        })
     }
 
     fn key(&self) -> ObjectKey {

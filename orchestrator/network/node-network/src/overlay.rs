@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use futures::future::BoxFuture;
 use podium_dataplane::FamilyConfig;
 use podium_dataplane::overlay::{Overlay, OverlayConfig, OverlayMode, PrivateKey};
 use podium_init::config::Overlay as Wanted;
@@ -132,64 +133,68 @@ pub struct Following {
 }
 
 /// Keeps the kernel's ways to other nodes as the store says; never returns.
-pub async fn run(mut following: Following) -> ! {
-    let (overlay, mut links) = open(&following.config).await;
-    caught_up(&*following.store).await;
-    let follow =
-        |resource| Follower::new(Arc::clone(&following.store), ObjectKey::prefix(&resource, None));
-    let (mut machines, mut nodes) = (follow(resources::MACHINES), follow(resources::NODES));
-    let (mut has_machines, mut has_nodes) = (false, false);
-    let mut peers = Peers::new(following.name.clone(), &following.config);
-    let mut complaint = "it is not programmed yet".to_owned();
-    let mut refusals = 0_u32;
-    loop {
-        let mut has_other_links = false;
-        let is_news = tokio::select! {
-            news = machines.next() => {
-                has_machines = true;
-                peers.machines(&news)
-            }
-            news = nodes.next() => {
-                has_nodes = true;
-                peers.nodes(&news)
-            }
-            Ok(()) = following.addresses.changed() => true,
-            Ok(()) = following.families.changed() => true,
-            () = changed(&mut links, &mut has_other_links) => true,
-            () = tokio::time::sleep(RETRY), if refusals > 0 => true,
+pub fn run(mut following: Following) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (overlay, mut links) = open(&following.config).await;
+        caught_up(&*following.store).await;
+        let follow = |resource| {
+            Follower::new(Arc::clone(&following.store), ObjectKey::prefix(&resource, None))
         };
-        if !is_news && !has_other_links && refusals == 0 {
-            continue;
-        }
-        let addresses = following.addresses.borrow_and_update().clone();
-        let (true, true, Some(&own)) = (has_machines, has_nodes, addresses.first()) else {
-            continue;
-        };
-        // What has come of both kinds is in the table.
-        let revision = machines.progress().min(nodes.progress());
-        let view = following.store.local();
-        let ipv6 = ip_families::ipv6(&view, following.config.node_pods);
-        let network = ip_families::network(&view, following.config.cluster_pods);
-        drop(view);
-        peers.cluster_pods = network;
-        let mut table = peers.table(&addresses, ipv6.map(|it| it.cluster_pods));
-        following.machines.set_detours(std::mem::take(&mut table.detours));
-        let programmed = program(&overlay, &following.dataplane, (own, network, ipv6), table).await;
-        following.works.send_replace(programmed.is_ok());
-        let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
-        refusals = if found.is_empty() { 0 } else { refusals.saturating_add(1) };
-        if found != complaint || refusals == QUIET_TRIES {
-            match refusals {
-                0 => tracing::info!(%revision, "the way to other nodes' pods is whole"),
-                1..QUIET_TRIES => {
-                    tracing::debug!(%found, "the way to other nodes' pods is not whole");
+        let (mut machines, mut nodes) = (follow(resources::MACHINES), follow(resources::NODES));
+        let (mut has_machines, mut has_nodes) = (false, false);
+        let mut peers = Peers::new(following.name.clone(), &following.config);
+        let mut complaint = "it is not programmed yet".to_owned();
+        let mut refusals = 0_u32;
+        loop {
+            let mut has_other_links = false;
+            let is_news = tokio::select! {
+                news = machines.next() => {
+                    has_machines = true;
+                    peers.machines(&news)
                 }
-                _ => tracing::warn!("the way to other nodes' pods is not whole: {found}"),
+                news = nodes.next() => {
+                    has_nodes = true;
+                    peers.nodes(&news)
+                }
+                Ok(()) = following.addresses.changed() => true,
+                Ok(()) = following.families.changed() => true,
+                () = changed(&mut links, &mut has_other_links) => true,
+                () = tokio::time::sleep(RETRY), if refusals > 0 => true,
+            };
+            if !is_news && !has_other_links && refusals == 0 {
+                continue;
             }
-            complaint = found;
+            let addresses = following.addresses.borrow_and_update().clone();
+            let (true, true, Some(&own)) = (has_machines, has_nodes, addresses.first()) else {
+                continue;
+            };
+            // What has come of both kinds is in the table.
+            let revision = machines.progress().min(nodes.progress());
+            let view = following.store.local();
+            let ipv6 = ip_families::ipv6(&view, following.config.node_pods);
+            let network = ip_families::network(&view, following.config.cluster_pods);
+            drop(view);
+            peers.cluster_pods = network;
+            let mut table = peers.table(&addresses, ipv6.map(|it| it.cluster_pods));
+            following.machines.set_detours(std::mem::take(&mut table.detours));
+            let programmed =
+                program(&overlay, &following.dataplane, (own, network, ipv6), table).await;
+            following.works.send_replace(programmed.is_ok());
+            let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
+            refusals = if found.is_empty() { 0 } else { refusals.saturating_add(1) };
+            if found != complaint || refusals == QUIET_TRIES {
+                match refusals {
+                    0 => tracing::info!(%revision, "the way to other nodes' pods is whole"),
+                    1..QUIET_TRIES => {
+                        tracing::debug!(%found, "the way to other nodes' pods is not whole");
+                    }
+                    _ => tracing::warn!("the way to other nodes' pods is not whole: {found}"),
+                }
+                complaint = found;
+            }
+            tracing::debug!(%revision, "the way to other nodes' pods is programmed");
         }
-        tracing::debug!(%revision, "the way to other nodes' pods is programmed");
-    }
+    })
 }
 
 type Shared = Arc<Mutex<Overlay>>;

@@ -23,6 +23,7 @@ use std::pin::pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use podium_dataplane::{Dataplane, DataplaneError};
 use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
@@ -53,64 +54,68 @@ async fn catch_up(store: &dyn StoreHandle) -> Revision {
 }
 
 /// Keeps the kernel as the store says, and tells how far it is; never returns.
-pub async fn run(
+pub fn run(
     store: Arc<dyn StoreHandle>,
     here: ThisNode,
     (mut addresses, mut families): Surroundings,
     dataplane: SharedDataplane,
     progress: Arc<Progress>,
-) -> ! {
-    let (mut sctp, mut health) = (Sctp::new(&here.name), HealthPorts::new());
-    let mut catalogue = Catalogue::new(here);
-    catalogue.change_here(|here| {
-        here.addresses.clone_from(&addresses.borrow_and_update());
-        here.set_ranges(&families.borrow_and_update());
-    });
-    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
-    let (mut services, mut slices) =
-        (follow(resources::SERVICES), follow(resources::ENDPOINT_SLICES));
-    let (mut pods, mut nodes) = (follow(resources::PODS), follow(resources::NODES));
-    let mut given = follow(resources::ANNOUNCEMENTS);
-    // The kernel still has what an earlier node programmed: it is changed only when all views are whole, and not older.
-    let (mut caught_up, mut first) = (pin!(catch_up(&*store)), None);
-    let mut due = true;
-    loop {
-        tokio::select! {
-            news = services.next() => {
-                sctp.notice_services(&news);
-                catalogue.take_services(&news);
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (mut sctp, mut health) = (Sctp::new(&here.name), HealthPorts::new());
+        let mut catalogue = Catalogue::new(here);
+        catalogue.change_here(|here| {
+            here.addresses.clone_from(&addresses.borrow_and_update());
+            here.set_ranges(&families.borrow_and_update());
+        });
+        let follow =
+            |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+        let (mut services, mut slices) =
+            (follow(resources::SERVICES), follow(resources::ENDPOINT_SLICES));
+        let (mut pods, mut nodes) = (follow(resources::PODS), follow(resources::NODES));
+        let mut given = follow(resources::ANNOUNCEMENTS);
+        // The kernel still has what an earlier node programmed: it is changed only when all views are whole, and not older.
+        let (mut caught_up, mut first) = (pin!(catch_up(&*store)), None);
+        let mut due = true;
+        loop {
+            tokio::select! {
+                news = services.next() => {
+                    sctp.notice_services(&news);
+                    catalogue.take_services(&news);
+                }
+                news = slices.next() => catalogue.take_slices(&news),
+                news = nodes.next() => catalogue.take_nodes(&news),
+                news = given.next() => catalogue.take_announcements(&news),
+                news = pods.next() => {
+                    sctp.notice_pods(&news);
+                    catalogue.take_pods(&news);
+                }
+                Ok(()) = addresses.changed() => {
+                    catalogue.change_here(|here| here.addresses.clone_from(&addresses.borrow_and_update()));
+                }
+                Ok(()) = families.changed() => {
+                    catalogue.change_here(|here| here.set_ranges(&families.borrow_and_update()));
+                }
+                revision = &mut caught_up, if first.is_none() => first = Some(revision),
+                () = tokio::time::sleep(RETRY), if due => {}
             }
-            news = slices.next() => catalogue.take_slices(&news),
-            news = nodes.next() => catalogue.take_nodes(&news),
-            news = given.next() => catalogue.take_announcements(&news),
-            news = pods.next() => {
-                sctp.notice_pods(&news);
-                catalogue.take_pods(&news);
+            // What has come of both kinds is in the catalogue.
+            let revision = services.progress().min(slices.progress());
+            let others = pods.progress().min(nodes.progress()).min(given.progress());
+            if first.is_none_or(|first| revision.min(others) < first) {
+                continue;
             }
-            Ok(()) = addresses.changed() => {
-                catalogue.change_here(|here| here.addresses.clone_from(&addresses.borrow_and_update()));
+            let changes = catalogue.changes();
+            if due || !changes.is_empty() {
+                due = !program(&dataplane, "program services", |it| it.change_services(changes))
+                    .await;
             }
-            Ok(()) = families.changed() => {
-                catalogue.change_here(|here| here.set_ranges(&families.borrow_and_update()));
+            if !due {
+                health.apply(catalogue.checks());
+                progress.programmed(revision.0);
             }
-            revision = &mut caught_up, if first.is_none() => first = Some(revision),
-            () = tokio::time::sleep(RETRY), if due => {}
         }
-        // What has come of both kinds is in the catalogue.
-        let revision = services.progress().min(slices.progress());
-        let others = pods.progress().min(nodes.progress()).min(given.progress());
-        if first.is_none_or(|first| revision.min(others) < first) {
-            continue;
-        }
-        let changes = catalogue.changes();
-        if due || !changes.is_empty() {
-            due = !program(&dataplane, "program services", |it| it.change_services(changes)).await;
-        }
-        if !due {
-            health.apply(catalogue.checks());
-            progress.programmed(revision.0);
-        }
-    }
+    })
 }
 
 /// `false`: to be tried again.

@@ -27,10 +27,11 @@ use podium_agent::{Agent, AgentConfig, AgentEnv, ProcessLauncher};
 use podium_api::auth::certificate::AdminKey;
 use podium_api::certifier::Certifier;
 use podium_api::client::SharedClient;
-use podium_api::http::{OpenPath, Server, serve};
+use podium_api::http::{OpenPath, Server};
 use podium_api::machines::MachineStreams;
 use podium_api::seams::{Clock, Ids as _, SystemClock, SystemIds};
 use podium_api::streams::PodStreams;
+use podium_control_plane::{API_PORT, RaftStore, serve_api};
 use podium_controllers::Settings;
 use podium_controllers::health::Timings;
 use podium_controllers::voters::Patience;
@@ -55,7 +56,7 @@ use podium_pki::ca_discovery::Prover;
 use podium_pki::csr_signer::{self, Signer};
 use podium_pki::pod_certificates::PodCertificates;
 use podium_pki::service_account_tokens::PodTokens;
-use podium_store::{Electorate as _, MemberId, Mirror, Store, StoreHandle, TokioRuntime};
+use podium_store::{Electorate as _, MemberId, Mirror, StoreHandle};
 use podium_upgrade::Os;
 use podium_uplink::crowd;
 use podium_uplink::directory::{self, Directory};
@@ -82,8 +83,6 @@ use console_status::Said;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
-/// The API's port on every node.
-const API_PORT: u16 = 6443;
 /// DHCP on an emulated machine takes a few seconds; a cable may be plugged in much later, and then the node goes on.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 /// Between the end of the pods and the end of this process.
@@ -587,12 +586,12 @@ impl Parts {
         let shutdown = async move {
             let _ = closed.wait_for(|closed| *closed).await;
         };
-        Ok(tokio::spawn(serve(listener, acceptor, server, admin, shutdown)))
+        Ok(tokio::spawn(serve_api(listener, acceptor, server, admin, Box::pin(shutdown))))
     }
 }
 
 /// A leader that ends in order asks another voter to lead, so that nobody waits for an election.
-async fn hand_over(store: &Store<TokioRuntime>) {
+async fn hand_over(store: &RaftStore) {
     let standing = store.standing();
     let heir = store.roll().and_then(|roll| roll.heir());
     if let Some(heir) = heir

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use podium_control_plane::RaftStore;
 use podium_init::protocol::SlotsStatus;
 use podium_membership::startup::now_seconds;
-use podium_store::{FeatureLevel, KeyStatus, Store, StoreHandle as _, TokioRuntime};
+use podium_store::{FeatureLevel, KeyStatus, StoreHandle as _};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, STORE_KEY, StoreKey, object};
@@ -52,7 +53,7 @@ impl Facts {
 pub(crate) struct Rotator {
     /// Of its Machine.
     pub(crate) name: String,
-    pub(crate) store: Arc<Store<TokioRuntime>>,
+    pub(crate) store: Arc<RaftStore>,
     pub(crate) shelf: watch::Receiver<Shelf>,
     /// Whether STATE is encrypted.
     pub(crate) sealed: bool,

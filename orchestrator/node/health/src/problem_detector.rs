@@ -26,9 +26,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use podium_agent::Agent;
+use podium_control_plane::RaftStore;
 use podium_init::protocol::ConfigStatus;
-use podium_store::{Store, TokioRuntime};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -68,45 +69,47 @@ pub struct Symptoms {
     /// Knows whether the disk is full.
     pub agent: Agent,
     /// Its own copy of the store, if it has one.
-    pub store: Option<Arc<Store<TokioRuntime>>>,
+    pub store: Option<Arc<RaftStore>>,
 }
 
 impl Symptoms {
     /// Looks again and again; never returns. `found` also stirs when the disk fills or has room again, of which the Node tells by
     /// itself when it is looked at.
-    pub async fn run(mut self, found: watch::Sender<Vec<Finding>>) -> ! {
-        let mut ticks = interval(LOOK.saturating_mul(self.factor));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (partition, scratch) = self.state;
-        let mut disk = Gauge::open(Path::new("/sys"), &partition, scratch, self.factor);
-        let mut bus = Bus::new(Path::new("/sys"));
-        let (mut drivers, mut names) = (Steady::default(), Steady::default());
-        let mut suspicion = Suspicion::open(failing_disk::NOTE.into(), Instant::now());
-        let mut was_full = false;
-        loop {
-            ticks.tick().await;
-            self.neighbours.look().await;
-            let slow = disk.as_mut().and_then(|disk| disk.look(Instant::now()));
-            let error = self.store.as_ref().and_then(|store| store.disk_failure());
-            let dying =
-                error.as_deref().map(failing_disk::of_error).or_else(|| disk.as_ref()?.dying());
-            let all = [
-                self.neighbours.clock(),
-                slow,
-                suspicion.see(dying, Instant::now()),
-                self.neighbours.packets(),
-                names.hear(dns_and_init::nameservers(&self.dns.upstreams())),
-                drivers.see(missing_drivers::judge(&bus.without_driver())),
-                dns_and_init::config(&self.config.borrow()),
-            ];
-            let now: Vec<Finding> = all.into_iter().flatten().collect();
-            let full = self.agent.disk_is_short();
-            let stirs = std::mem::replace(&mut was_full, full) != full;
-            if stirs || *found.borrow() != now {
-                let before = found.send_replace(now.clone());
-                say(&before, &now);
+    pub fn run(mut self, found: watch::Sender<Vec<Finding>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut ticks = interval(LOOK.saturating_mul(self.factor));
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let (partition, scratch) = self.state;
+            let mut disk = Gauge::open(Path::new("/sys"), &partition, scratch, self.factor);
+            let mut bus = Bus::new(Path::new("/sys"));
+            let (mut drivers, mut names) = (Steady::default(), Steady::default());
+            let mut suspicion = Suspicion::open(failing_disk::NOTE.into(), Instant::now());
+            let mut was_full = false;
+            loop {
+                ticks.tick().await;
+                self.neighbours.look().await;
+                let slow = disk.as_mut().and_then(|disk| disk.look(Instant::now()));
+                let error = self.store.as_ref().and_then(|store| store.disk_failure());
+                let dying =
+                    error.as_deref().map(failing_disk::of_error).or_else(|| disk.as_ref()?.dying());
+                let all = [
+                    self.neighbours.clock(),
+                    slow,
+                    suspicion.see(dying, Instant::now()),
+                    self.neighbours.packets(),
+                    names.hear(dns_and_init::nameservers(&self.dns.upstreams())),
+                    drivers.see(missing_drivers::judge(&bus.without_driver())),
+                    dns_and_init::config(&self.config.borrow()),
+                ];
+                let now: Vec<Finding> = all.into_iter().flatten().collect();
+                let full = self.agent.disk_is_short();
+                let stirs = std::mem::replace(&mut was_full, full) != full;
+                if stirs || *found.borrow() != now {
+                    let before = found.send_replace(now.clone());
+                    say(&before, &now);
+                }
             }
-        }
+        })
     }
 }
 

@@ -9,11 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
+use podium_control_plane::RaftStore;
 use podium_init::protocol::{Health, SlotsStatus};
 use podium_node_common::readiness::is_ready;
 use podium_pki::ca::Published;
-use podium_store::{Mirror, Store, StoreHandle, TokioRuntime, View};
+use podium_store::{Mirror, StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step, object};
 use podium_uplink::directory::Directory;
@@ -80,7 +82,7 @@ fn judge(signs: &Signs) -> Health {
 #[derive(Default)]
 pub struct Checkup {
     /// On a member of the store, which may wait for a leader before it has any other part.
-    pub store: OnceLock<Arc<Store<TokioRuntime>>>,
+    pub store: OnceLock<Arc<RaftStore>>,
     /// When all parts run.
     pub parts: OnceLock<Parts>,
     /// The cluster's machines, from then on.
@@ -117,20 +119,22 @@ pub struct ApiDoor {
 }
 
 /// Looks again and again, and tells what it sees; never returns.
-pub async fn run(
+pub fn run(
     checkup: Arc<Checkup>,
     slots: watch::Receiver<SlotsStatus>,
     factor: u32,
     told: watch::Sender<Health>,
-) -> ! {
-    loop {
-        told.send_replace(judge(&checkup.look(PATIENCE.saturating_mul(factor)).await));
-        let on_trial = {
-            let slots = slots.borrow();
-            slots.partition.is_some() && !slots.blessed
-        };
-        tokio::time::sleep(if on_trial { TRIAL } else { USUAL }).await;
-    }
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            told.send_replace(judge(&checkup.look(PATIENCE.saturating_mul(factor)).await));
+            let on_trial = {
+                let slots = slots.borrow();
+                slots.partition.is_some() && !slots.blessed
+            };
+            tokio::time::sleep(if on_trial { TRIAL } else { USUAL }).await;
+        }
+    })
 }
 
 impl Checkup {

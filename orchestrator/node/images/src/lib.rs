@@ -124,28 +124,30 @@ pub struct ImageCollection {
 
 impl ImageCollection {
     /// Goes on for as long as the node runs.
-    pub async fn run(self) -> ! {
-        let agent = self.agent.clone();
-        let in_use = move || {
-            let references = agent.images_in_use().unwrap_or_default();
-            references.iter().filter_map(|reference| reference.parse().ok()).collect()
-        };
-        let mut collector = Collector::new(self.images.clone(), Thresholds::default(), in_use);
-        loop {
-            let mut wait = LOOK;
-            if self.agent.images_in_use().is_some() {
-                let space = || self.images.disk_space();
-                let seen = collector.look(space, self.clock.now().monotonic).await;
-                if let Some((reason, message)) = trouble(seen) {
-                    tracing::warn!("{message}");
-                    let notice =
-                        events::node_notice(&self.name, Severity::Warning, reason, message);
-                    events::record(&self.client, &*self.clock, &notice).await;
-                    wait = LOOK_AGAIN;
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let agent = self.agent.clone();
+            let in_use = move || {
+                let references = agent.images_in_use().unwrap_or_default();
+                references.iter().filter_map(|reference| reference.parse().ok()).collect()
+            };
+            let mut collector = Collector::new(self.images.clone(), Thresholds::default(), in_use);
+            loop {
+                let mut wait = LOOK;
+                if self.agent.images_in_use().is_some() {
+                    let space = || self.images.disk_space();
+                    let seen = collector.look(space, self.clock.now().monotonic).await;
+                    if let Some((reason, message)) = trouble(seen) {
+                        tracing::warn!("{message}");
+                        let notice =
+                            events::node_notice(&self.name, Severity::Warning, reason, message);
+                        events::record(&self.client, &*self.clock, &notice).await;
+                        wait = LOOK_AGAIN;
+                    }
                 }
+                tokio::time::sleep(wait).await;
             }
-            tokio::time::sleep(wait).await;
-        }
+        })
     }
 }
 

@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use podium_init::protocol::Status as MachineStatus;
 use podium_init::recorder::kmsg::Line;
 use podium_init::recorder::{self, FOLDER};
@@ -94,41 +95,43 @@ pub struct LastWords {
 
 impl LastWords {
     /// Tells two others all that is said in this boot; never returns.
-    pub async fn run(mut self, machine: MachineStatus) -> ! {
-        let boot = Arc::new(this_boot(machine).await);
-        let mut refused = BTreeSet::new();
-        let mut sessions: BTreeMap<String, AbortHandle> = BTreeMap::new();
-        let mut tasks = JoinSet::new();
-        loop {
-            let wanted = self.wanted(&refused);
-            sessions.retain(|name, session| {
-                let stays = wanted.contains(name);
-                if !stays {
-                    session.abort();
-                }
-                stays
-            });
-            for name in wanted {
-                sessions.entry(name.clone()).or_insert_with(|| {
-                    let (me, boot) = (self.clone(), Arc::clone(&boot));
-                    tasks.spawn(async move {
-                        me.tell(&name, &boot).await;
-                        name
-                    })
-                });
-            }
-            tokio::select! {
-                Ok(()) = self.machines.changed() => {}
-                Some(ended) = tasks.join_next() => {
-                    // Otherwise it was not wanted any more.
-                    if let Ok(name) = ended {
-                        sessions.remove(&name);
-                        refused.insert(name);
+    pub fn run(mut self, machine: MachineStatus) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let boot = Arc::new(this_boot(machine).await);
+            let mut refused = BTreeSet::new();
+            let mut sessions: BTreeMap<String, AbortHandle> = BTreeMap::new();
+            let mut tasks = JoinSet::new();
+            loop {
+                let wanted = self.wanted(&refused);
+                sessions.retain(|name, session| {
+                    let stays = wanted.contains(name);
+                    if !stays {
+                        session.abort();
                     }
+                    stays
+                });
+                for name in wanted {
+                    sessions.entry(name.clone()).or_insert_with(|| {
+                        let (me, boot) = (self.clone(), Arc::clone(&boot));
+                        tasks.spawn(async move {
+                            me.tell(&name, &boot).await;
+                            name
+                        })
+                    });
                 }
-                () = sleep(FORGIVENESS) => refused.clear(),
+                tokio::select! {
+                    Ok(()) = self.machines.changed() => {}
+                    Some(ended) = tasks.join_next() => {
+                        // Otherwise it was not wanted any more.
+                        if let Ok(name) = ended {
+                            sessions.remove(&name);
+                            refused.insert(name);
+                        }
+                    }
+                    () = sleep(FORGIVENESS) => refused.clear(),
+                }
             }
-        }
+        })
     }
 
     fn wanted(&mut self, refused: &BTreeSet<String>) -> BTreeSet<String> {

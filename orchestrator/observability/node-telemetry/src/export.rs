@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use podium_exporter::{Cluster, Export, Shipper};
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
@@ -15,21 +16,23 @@ use serde_json::Value;
 pub struct Known(pub Arc<dyn StoreHandle>);
 
 /// Never returns.
-pub async fn run(shipper: Arc<Shipper>, state: Known) -> ! {
-    let prefix = ObjectKey::prefix(&resources::TELEMETRY_EXPORTS, None);
-    let mut follower = Follower::new(Arc::clone(&state.0), prefix);
-    loop {
-        let export = state.export();
-        let changed = async {
-            while state.export() == export {
-                follower.next().await;
+pub fn run(shipper: Arc<Shipper>, state: Known) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let prefix = ObjectKey::prefix(&resources::TELEMETRY_EXPORTS, None);
+        let mut follower = Follower::new(Arc::clone(&state.0), prefix);
+        loop {
+            let export = state.export();
+            let changed = async {
+                while state.export() == export {
+                    follower.next().await;
+                }
+            };
+            tokio::select! {
+                () = shipper.ship(&export) => {}
+                () = changed => {}
             }
-        };
-        tokio::select! {
-            () = shipper.ship(&export) => {}
-            () = changed => {}
         }
-    }
+    })
 }
 
 impl Known {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use podium_agent::DriverError;
 use podium_api::client::SharedClient;
@@ -67,47 +68,49 @@ impl Lane {
 }
 
 impl Keeper {
-    pub async fn run(self: Arc<Self>) {
-        let prefix = ObjectKey::prefix(&resources::ALLOTMENTS, None);
-        let mut follower = Follower::new(Arc::clone(&self.state), prefix);
-        let mut own: BTreeMap<Id, Allotment> = BTreeMap::new();
-        let (mut due, mut begun) = (BTreeSet::<Id>::new(), BTreeMap::<Id, Lane>::new());
-        let (mut work, mut looks) = (FuturesUnordered::new(), FuturesUnordered::new());
-        let mut next_look = Instant::now();
-        loop {
-            tokio::select! {
-                news = follower.next() => {
-                    for (id, allotment) in with_gone::<Allotment>(&news, own.keys()) {
-                        let before = own.remove(&id).map(|it| (it.metadata.uid, it.spec));
-                        let Some(now) = allotment.filter(|it| it.spec.node_name == self.node) else { continue };
-                        if before.is_none_or(|(uid, spec)| uid != now.metadata.uid || spec != now.spec) {
-                            due.insert(id.clone());
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let prefix = ObjectKey::prefix(&resources::ALLOTMENTS, None);
+            let mut follower = Follower::new(Arc::clone(&self.state), prefix);
+            let mut own: BTreeMap<Id, Allotment> = BTreeMap::new();
+            let (mut due, mut begun) = (BTreeSet::<Id>::new(), BTreeMap::<Id, Lane>::new());
+            let (mut work, mut looks) = (FuturesUnordered::new(), FuturesUnordered::new());
+            let mut next_look = Instant::now();
+            loop {
+                tokio::select! {
+                    news = follower.next() => {
+                        for (id, allotment) in with_gone::<Allotment>(&news, own.keys()) {
+                            let before = own.remove(&id).map(|it| (it.metadata.uid, it.spec));
+                            let Some(now) = allotment.filter(|it| it.spec.node_name == self.node) else { continue };
+                            if before.is_none_or(|(uid, spec)| uid != now.metadata.uid || spec != now.spec) {
+                                due.insert(id.clone());
+                            }
+                            own.insert(id, now);
+                            next_look = next_look.min(Instant::now().saturating_add(LOOK));
                         }
-                        own.insert(id, now);
-                        next_look = next_look.min(Instant::now().saturating_add(LOOK));
                     }
+                    () = tokio::time::sleep_until(next_look), if looks.is_empty() => {
+                        looks.push(Arc::clone(&self).look(own.clone()));
+                    }
+                    Some((unsettled, said)) = looks.next() => {
+                        due.extend(unsettled);
+                        let pause = if own.is_empty() { IDLE } else { LOOK };
+                        next_look = Instant::now().saturating_add(if said { pause } else { SOON });
+                    }
+                    Some(id) = work.next() => drop(begun.remove(&id)),
                 }
-                () = tokio::time::sleep_until(next_look), if looks.is_empty() => {
-                    looks.push(Arc::clone(&self).look(own.clone()));
-                }
-                Some((unsettled, said)) = looks.next() => {
-                    due.extend(unsettled);
-                    let pause = if own.is_empty() { IDLE } else { LOOK };
-                    next_look = Instant::now().saturating_add(if said { pause } else { SOON });
-                }
-                Some(id) = work.next() => drop(begun.remove(&id)),
+                due.retain(|id| {
+                    let Some(lane) = own.get(id).map(Lane::of) else { return false };
+                    let is_full = begun.values().filter(|it| **it == lane).count() >= AT_ONCE;
+                    if is_full || begun.contains_key(id) {
+                        return true;
+                    }
+                    begun.insert(id.clone(), lane);
+                    work.push(Arc::clone(&self).attend(id.clone()));
+                    false
+                });
             }
-            due.retain(|id| {
-                let Some(lane) = own.get(id).map(Lane::of) else { return false };
-                let is_full = begun.values().filter(|it| **it == lane).count() >= AT_ONCE;
-                if is_full || begun.contains_key(id) {
-                    return true;
-                }
-                begun.insert(id.clone(), lane);
-                work.push(Arc::clone(&self).attend(id.clone()));
-                false
-            });
-        }
+        })
     }
 
     /// Those that have something to be done, and whether the room is said.

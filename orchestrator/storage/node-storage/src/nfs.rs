@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp};
 use podium_agent::{
     Agent, DriverError, NodeVolume, Place, PodRef, Publication, VolumeDriver, VolumeUsage,
@@ -42,24 +43,27 @@ impl NfsDriver {
     }
 
     /// Lets pods end that are deleted and wait for a server. Sleeps while nothing is mounted.
-    pub async fn release_overdue(self: Arc<Self>, agent: Agent) {
-        loop {
-            let (state, pods) = (self.state.local(), agent.residents());
-            let look = tokio::task::spawn_blocking(move || {
-                let (mounts, now) = (Mounted::all(), Timestamp::now());
-                for mount in &mounts {
-                    let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);
-                    if pods.iter().find(has_it).is_some_and(|pod| is_overdue(&state, pod, now)) {
-                        mount.interrupt_if_silent();
+    pub fn release_overdue(self: Arc<Self>, agent: Agent) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let (state, pods) = (self.state.local(), agent.residents());
+                let look = tokio::task::spawn_blocking(move || {
+                    let (mounts, now) = (Mounted::all(), Timestamp::now());
+                    for mount in &mounts {
+                        let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);
+                        if pods.iter().find(has_it).is_some_and(|pod| is_overdue(&state, pod, now))
+                        {
+                            mount.interrupt_if_silent();
+                        }
                     }
+                    mounts.is_empty()
+                });
+                match look.await {
+                    Ok(true) => self.mounted.notified().await,
+                    Ok(false) | Err(_) => tokio::time::sleep(LOOK).await,
                 }
-                mounts.is_empty()
-            });
-            match look.await {
-                Ok(true) => self.mounted.notified().await,
-                Ok(false) | Err(_) => tokio::time::sleep(LOOK).await,
             }
-        }
+        })
     }
 
     /// With the kernel ready for it. Blocks while names are asked.

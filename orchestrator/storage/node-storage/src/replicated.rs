@@ -19,6 +19,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use futures::future::BoxFuture;
 use podium_agent::{Agent, DriverError, NodeVolume, Place, Publication, VolumeDriver, bind_mount};
 use podium_api::client::SharedClient;
 use podium_disks::Disks;
@@ -54,25 +55,28 @@ pub struct Replicator {
 pub struct ReplicatedDriver(pub Arc<Replicator>);
 
 impl Replicator {
-    pub async fn run(self: Arc<Self>) {
-        // These do not wait for the state: a node that is cut off has none, and has pods to kill.
-        for handle in self.disks.open_mirrors() {
-            self.tell(&handle, Word::Changed);
-        }
-        let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
-        let mut follower = Follower::new(Arc::clone(&self.state), prefix);
-        loop {
-            let news = follower.next().await;
-            if matches!(news, News::All(_)) {
-                self.tasks().values().for_each(|task| drop(task.send(Word::Changed)));
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // These do not wait for the state: a node that is cut off has none, and has pods to kill.
+            for handle in self.disks.open_mirrors() {
+                self.tell(&handle, Word::Changed);
             }
-            for ((_, handle), volume) in objects::<ReplicatedVolume>(&news) {
-                let is_here = volume.is_some_and(|it| it.spec.copy_on(&self.own.node).is_some());
-                if is_here || self.tasks().contains_key(&handle) {
-                    self.tell(&handle, Word::Changed);
+            let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
+            let mut follower = Follower::new(Arc::clone(&self.state), prefix);
+            loop {
+                let news = follower.next().await;
+                if matches!(news, News::All(_)) {
+                    self.tasks().values().for_each(|task| drop(task.send(Word::Changed)));
+                }
+                for ((_, handle), volume) in objects::<ReplicatedVolume>(&news) {
+                    let is_here =
+                        volume.is_some_and(|it| it.spec.copy_on(&self.own.node).is_some());
+                    if is_here || self.tasks().contains_key(&handle) {
+                        self.tell(&handle, Word::Changed);
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Tells the task of a volume; one that has none gets it.

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::stream::{self, BoxStream, StreamExt as _};
-use podium_api::http::{Server, serve};
+use podium_api::http::Server;
+use podium_control_plane::serve_api;
 use podium_controllers::health::{Beat, Timings};
 use podium_scale::client::Client;
 use podium_scale::control_plane::ControlPlane;
@@ -70,7 +71,7 @@ async fn run(plane: &ControlPlane, port: u16, kubeconfig: &std::path::Path) -> a
     let acceptor = TlsAcceptor::from(Arc::new(pki.server_config()));
     let server = Server::new(plane.pipeline.clone(), Arc::new(LocalStreams));
     let interrupted = async { drop(tokio::signal::ctrl_c().await) };
-    serve(listener, acceptor, server, pki.admin_key(), interrupted).await;
+    serve_api(listener, acceptor, server, pki.admin_key(), Box::pin(interrupted)).await;
     Ok(())
 }
 

@@ -9,11 +9,14 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use podium_api::Pipeline;
 use podium_api::pipeline::{Cidr, Config, PodRange};
-use podium_api::seams::{SystemClock, SystemIds};
+use podium_api::seams::SystemClock;
+use podium_control_plane::{
+    API_PORT, RaftStore, StoreOptions, open_store, pipeline, run_controllers,
+};
 use podium_controllers::Settings;
 use podium_leader::Leading;
 use podium_store::disk::os::OsDisk;
-use podium_store::{Encryption, MemberId, Store, StoreHandle, TokioRuntime, Transport};
+use podium_store::{MemberId, StoreHandle, Transport};
 use tokio::runtime::Runtime;
 
 use crate::leader::Leader;
@@ -21,7 +24,6 @@ use crate::usage;
 
 /// As many as the node program has for everything that does not block.
 pub const STORE_THREADS: usize = 2;
-const API_PORT: u16 = 6443;
 
 /// See the module. Dropping it ends it as a power cut would.
 pub struct ControlPlane {
@@ -30,7 +32,7 @@ pub struct ControlPlane {
     /// What everybody calls.
     pub pipeline: Pipeline,
     /// The store as its other members speak to it.
-    pub member: Store<TokioRuntime>,
+    pub member: RaftStore,
     leading: Runtime,
 }
 
@@ -45,17 +47,11 @@ impl ControlPlane {
         factor: u32,
         transport: Arc<dyn Transport>,
     ) -> anyhow::Result<Self> {
-        let mut settings = podium_store::Config::new(id);
-        settings.encryption =
-            Some(Encryption { random: Encryption::system_random, begins_seconds: Some(1) });
-        settings.timings.heartbeat *= factor;
-        settings.timings.election_min *= factor;
-        settings.timings.election_max *= factor;
-        let disk = Arc::new(OsDisk::open(folder.join(format!("store-{}", id.0)))?);
-        let member = Store::open(settings, disk, transport).await.context("open the store")?;
+        let options = StoreOptions { member: id, factor, first_key_seconds: Some(1) };
+        let disk = OsDisk::open(folder.join(format!("store-{}", id.0)))?;
+        let member = open_store(options, disk, transport).await.context("open the store")?;
         let store: Arc<dyn StoreHandle> = Arc::new(member.clone());
-        let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
-        let pipeline = Pipeline::new(Arc::clone(&store), clock, ids, config());
+        let pipeline = pipeline(&member, Arc::new(SystemClock::default()), config());
         Ok(Self { store, pipeline, member, leading: usage::runtime(usage::LEADER, 1)? })
     }
 
@@ -68,7 +64,7 @@ impl ControlPlane {
             port: API_PORT,
             seats: None,
         };
-        self.leading.spawn(podium_leader::run(leading, leader));
+        self.leading.spawn(run_controllers(leading, leader));
     }
 }
 

@@ -12,7 +12,8 @@ mod member;
 mod nodes;
 mod process;
 mod report;
-mod story;
+mod scenario;
+mod soak;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,12 +25,14 @@ use tracing_subscriber::EnvFilter;
 
 use cluster::{Cluster, Size};
 use report::Report;
-use story::{Story, Teller};
+use scenario::{Story, Teller};
 
 /// Measures what a big cluster costs the control plane.
 #[derive(Debug, Parser)]
-#[command(name = "podium-scale")]
+#[command(name = "podium-scale", args_conflicts_with_subcommands = true)]
 struct Options {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Hollow nodes: a cluster for each number.
     #[arg(long, default_value = "100,1000,5000,10000", value_delimiter = ',', value_parser = nodes)]
     nodes: Vec<usize>,
@@ -59,6 +62,12 @@ struct Options {
     report: PathBuf,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Runs three members under load and faults, and checks that their resource usage does not grow.
+    Soak(soak::Options),
+}
+
 fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
     text.parse().map(Duration::from_secs)
 }
@@ -80,7 +89,11 @@ fn main() -> ExitCode {
     let ended = match std::env::args().nth(1).as_deref() {
         Some(member::ROLE) => member::run(),
         Some(nodes::ROLE) => nodes::run(),
-        Some(_) | None => run(&Options::parse()),
+        Some(soak::MEMBER_ROLE) => soak::run_member(),
+        Some(_) | None => match Options::parse() {
+            Options { command: Some(Command::Soak(options)), .. } => soak::run(options),
+            options => run(&options),
+        },
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use podium_scale::usage::PARTS;
 
 use crate::measure::Figures;
-use crate::story::Story;
+use crate::scenario::Story;
 use plot::Plot;
 
 const DATA: &str = "figures.json";

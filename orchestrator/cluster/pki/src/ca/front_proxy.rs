@@ -4,6 +4,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures::future::BoxFuture;
 use podium_api::http::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
 use podium_store::StoreHandle;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
@@ -24,20 +25,22 @@ struct Front {
 }
 
 /// Runs the aggregator, as soon as the cluster has this authority: one that was made by an earlier version gets it now.
-pub async fn aggregate(
+pub fn aggregate(
     aggregator: Arc<Aggregator>,
     store: Arc<dyn StoreHandle>,
     clients: Arc<Authority>,
-) {
-    match Authority::obtain_for(PURPOSE, &*store).await {
-        Ok(authority) => {
-            let authority = Arc::new(authority);
-            tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
-            let front = Front { store, authority, clients, issued: Mutex::default() };
-            aggregator.run(Arc::new(front)).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        match Authority::obtain_for(PURPOSE, &*store).await {
+            Ok(authority) => {
+                let authority = Arc::new(authority);
+                tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
+                let front = Front { store, authority, clients, issued: Mutex::default() };
+                aggregator.run(Arc::new(front)).await;
+            }
+            Err(error) => tracing::error!("no other API server can be reached: {error:#}"),
         }
-        Err(error) => tracing::error!("no other API server can be reached: {error:#}"),
-    }
+    })
 }
 
 /// Who asks for an authority has seen the store change, and may have seen it first.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use podium_api::rotation::{Ring, Sight, Turn};
 use podium_api::seams::{Ids as _, SystemIds};
 use podium_api::tokens::{self, KeptKey};
@@ -49,24 +50,26 @@ impl Turner {
     }
 
     /// Takes turns whenever this member leads.
-    pub async fn run(mut self) -> ! {
-        let (store, bundle) =
-            (Arc::clone(self.pipeline.store()), trust_bundle::key().storage_key());
-        let followed = [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY, &bundle];
-        loop {
-            let standing = store.standing();
-            if !standing.leads {
-                self.told.clear();
-                store.standing_other_than(standing).await;
-                continue;
+    pub fn run(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (store, bundle) =
+                (Arc::clone(self.pipeline.store()), trust_bundle::key().storage_key());
+            let followed = [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY, &bundle];
+            loop {
+                let standing = store.standing();
+                if !standing.leads {
+                    self.told.clear();
+                    store.standing_other_than(standing).await;
+                    continue;
+                }
+                let seen = store.local().revision();
+                let waits = self.look(standing.term).await;
+                tokio::select! {
+                    () = tokio::time::sleep(if waits { LOOKS.0 } else { LOOKS.1 }) => {}
+                    () = changes::of(&*store, &followed, seen) => {}
+                }
             }
-            let seen = store.local().revision();
-            let waits = self.look(standing.term).await;
-            tokio::select! {
-                () = tokio::time::sleep(if waits { LOOKS.0 } else { LOOKS.1 }) => {}
-                () = changes::of(&*store, &followed, seen) => {}
-            }
-        }
+        })
     }
 
     /// Does what is due; whether something waits.

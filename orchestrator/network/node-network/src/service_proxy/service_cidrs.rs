@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::identity;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use podium_link::Cidr;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
@@ -16,18 +17,20 @@ use super::{RETRY, program};
 use crate::pod_network::SharedDataplane;
 
 /// Keeps the kernel's ranges as the store says; never returns. The node's own rules have the config's range from the start.
-pub async fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane) -> ! {
-    let mut follower = Follower::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));
-    let mut known: BTreeMap<Id, Value> = BTreeMap::new();
-    let mut due = false;
-    loop {
-        tokio::select! {
-            news = follower.next() => take(&mut known, &news, identity),
-            () = tokio::time::sleep(RETRY), if due => {}
+pub fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut follower = Follower::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));
+        let mut known: BTreeMap<Id, Value> = BTreeMap::new();
+        let mut due = false;
+        loop {
+            tokio::select! {
+                news = follower.next() => take(&mut known, &news, identity),
+                () = tokio::time::sleep(RETRY), if due => {}
+            }
+            let ranges = known.values().flat_map(service_cidr::ranges);
+            let ranges: BTreeSet<Cidr> =
+                ranges.map(|range| Cidr::new(range.base(), range.prefix())).collect();
+            due = !program(&dataplane, "route services", move |it| it.apply_ranges(&ranges)).await;
         }
-        let ranges = known.values().flat_map(service_cidr::ranges);
-        let ranges: BTreeSet<Cidr> =
-            ranges.map(|range| Cidr::new(range.base(), range.prefix())).collect();
-        due = !program(&dataplane, "route services", move |it| it.apply_ranges(&ranges)).await;
-    }
+    })
 }

@@ -9,8 +9,9 @@ use podium_api::callbacks::Https;
 use podium_api::client::Enrolment;
 use podium_api::client::{SharedClient, Voter};
 use podium_api::http::{Aggregator, Server};
-use podium_api::seams::{Clock, SystemIds};
+use podium_api::seams::Clock;
 use podium_bootstrap::{Joined, MemberList};
+use podium_control_plane::RaftStore;
 use podium_init::config::MachineConfig;
 use podium_link::Cidr;
 use podium_membership::join_server::{self, Enroller};
@@ -20,7 +21,7 @@ use podium_node_telemetry::metrics::voter::VoterMetrics;
 use podium_pki::ca::{Authority, Published, front_proxy};
 use podium_pki::node_credential::Keeper;
 use podium_pki::service_account_tokens;
-use podium_store::{HistoryLimits, Mirror, Store, StoreHandle, TokioRuntime};
+use podium_store::{HistoryLimits, Mirror, StoreHandle};
 use podium_uplink::directory::{self, Directory};
 use podium_uplink::voters::VoterKeyCache;
 use podium_uplink::worker::{self, AnyVoter, Remote};
@@ -44,7 +45,7 @@ pub(super) struct Membership {
 
 /// What only a machine with a replica has.
 pub(super) struct VoterParts {
-    pub(super) store: Arc<Store<TokioRuntime>>,
+    pub(super) store: Arc<RaftStore>,
     pub(super) pipeline: Pipeline,
     /// How the pipeline calls servers of others.
     pub(super) https: Arc<Https>,
@@ -80,17 +81,17 @@ pub(super) async fn voter(
 ) -> anyhow::Result<Membership> {
     let store = Arc::clone(&cluster.store);
     let state: Arc<dyn StoreHandle> = store.clone();
-    let (clock, ids) = (Arc::clone(clock), Arc::new(SystemIds));
     let own_authorities = config.machine.certificates.clone().unwrap_or_default();
     let https = Arc::new(Https::new(Arc::clone(&state)).trusting(own_authorities));
     let expressions = podium_cel::Pool::new(
         &[podium_cel::ROLE],
         podium_cel::Limits::within(podium_upgrade::free_memory_bytes()),
     );
-    let pipeline = Pipeline::new(Arc::clone(&state), clock, ids, pipeline_config(config)?)
-        .with_expressions(Arc::new(expressions))
-        .with_callbacks(https.clone())
-        .with_leaders(cluster.former.clone());
+    let pipeline =
+        podium_control_plane::pipeline(&store, Arc::clone(clock), pipeline_config(config)?)
+            .with_expressions(Arc::new(expressions))
+            .with_callbacks(https.clone())
+            .with_leaders(cluster.former.clone());
     let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
     let in_cloud = config.cluster.external_cloud;

@@ -24,7 +24,7 @@ impl Parts {
                 // Controllers begin anew with another authority, as they do with other servers.
                 let changed = authority.changed();
                 leading.settings.root_ca_pem = authority.pem();
-                let lead = || podium_leader::run(leading.clone(), here.clone());
+                let lead = || podium_control_plane::run_controllers(leading.clone(), here.clone());
                 tokio::select! {
                     () = podium_backup_service::unless_restoring(Arc::clone(&state), lead) => {}
                     () = changed => {}

@@ -12,11 +12,12 @@ use podium_api::seams::SystemClock;
 use podium_bootstrap::{
     ClusterId, Fingerprint, Hello, Joined, MachineIdentity, MemberList, MemberSet, Standing,
 };
+use podium_control_plane::{RaftStore, serve_peer};
 use podium_controllers::health::Timings;
 use podium_peer::{Applicant, Config, NodeKey, Pace, Peers, Pinned, Protocol, Services, Session};
 use podium_scale::control_plane::ControlPlane;
 use podium_scale::usage;
-use podium_store::{MemberId, Message, Store, StoreHandle as _, TokioRuntime, Transport};
+use podium_store::{MemberId, Message, StoreHandle as _, Transport};
 use podium_uplink::directory::{self, Directory};
 use podium_uplink::heartbeat::{self, Board, Heart, KnownVoters};
 use podium_uplink::names::Names;
@@ -54,7 +55,7 @@ struct Desk {
 }
 
 struct Served {
-    store: Store<TokioRuntime>,
+    store: RaftStore,
     names: Names,
     service: NodeService,
     board: Arc<Board>,
@@ -169,7 +170,7 @@ impl Services for Desk {
     }
 
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {
-        Box::pin(async move { Some(self.served.get()?.store.serve(from, message).await) })
+        Box::pin(async move { Some(serve_peer(&self.served.get()?.store, from, message).await) })
     }
 
     fn turn_away(&self, message: Message) -> Message {

@@ -1,68 +1,64 @@
 //! Three members under a hundred changes a second and faults, for hours: does anything grow? `make soak`, and docs/soak.md.
 //!
 //! ```sh
-//! soak [--minutes 120] [--seed 1] [--out .podium/soak]
+//! podium-scale soak [--minutes 120] [--seed 1] [--out .podium/soak]
 //! ```
 //!
 //! Each member is this program again ([`member`]), on an address of the loopback that only this run has, so several may run side by
 //! side. The first member is never killed: what it leaks stays.
 
-mod flatness;
+mod cluster;
+mod growth;
 mod load;
 mod member;
 mod plot;
-mod rack;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use tokio::time::{Instant, interval_at};
 
-use flatness::Sample;
+use cluster::Rack;
+use growth::Sample;
 use load::Load;
-use rack::Rack;
+pub(crate) use member::ROLE as MEMBER_ROLE;
 
 /// Between two samples, and so many of them between two faults.
 const SAMPLE: Duration = Duration::from_secs(10);
 const SAMPLES_A_FAULT: usize = 3;
 
-struct Options {
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Duration of the run.
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
+    /// Selects the sequence of faults.
+    #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// For the members' disks, which are removed if all is well, and the plot.
+    /// Directory for the plot and the members' disks. A successful run removes the disks.
+    #[arg(long, default_value = ".podium/soak")]
     out: PathBuf,
 }
 
-impl Options {
-    fn parse(words: &[String]) -> anyhow::Result<Self> {
-        let mut options = Self { minutes: 120, seed: 1, out: ".podium/soak".into() };
-        for pair in words.chunks(2) {
-            match pair {
-                [name, it] if name == "--minutes" => options.minutes = it.parse()?,
-                [name, it] if name == "--seed" => options.seed = it.parse()?,
-                [name, it] if name == "--out" => options.out = it.into(),
-                _ => bail!("{pair:?}: there are --minutes N, --seed N and --out FOLDER"),
-            }
-        }
-        ensure!(options.minutes > 0, "--minutes must be at least 1");
-        Ok(options)
-    }
-}
-
-// As many threads as the node has.
-#[tokio::main(worker_threads = 2)]
-async fn main() -> anyhow::Result<()> {
+fn install_tls() -> anyhow::Result<()> {
     let installed = rustls::crypto::ring::default_provider().install_default();
     ensure!(installed.is_ok(), "TLS is set up twice");
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if let [role, place @ ..] = words.as_slice()
-        && role == member::ROLE
-    {
-        return member::run(serde_json::from_str(&place.concat())?).await;
-    }
-    let options = Options::parse(&words)?;
+    Ok(())
+}
+
+/// Runs a member process, with as many threads as the node has.
+#[tokio::main(worker_threads = 2)]
+pub(crate) async fn run_member() -> anyhow::Result<()> {
+    install_tls()?;
+    let config = std::env::args().nth(2).context("the member's configuration is missing")?;
+    member::run(serde_json::from_str(&config)?).await
+}
+
+#[tokio::main(worker_threads = 2)]
+pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
+    install_tls()?;
     let folder = options.out.join(options.seed.to_string());
     let mut samples = Vec::new();
     let ended = soak(&options, folder.clone(), &mut samples).await;
@@ -70,7 +66,7 @@ async fn main() -> anyhow::Result<()> {
     std::fs::write(&plot, plot::draw(&samples, SAMPLE))?;
     println!("{}", plot.display());
     ended.with_context(|| format!("the members' disks and logs are in {}", folder.display()))?;
-    flatness::judge(&samples, SAMPLE)?;
+    growth::judge(&samples, SAMPLE)?;
     Ok(std::fs::remove_dir_all(folder)?)
 }
 

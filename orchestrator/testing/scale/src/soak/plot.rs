@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::flatness::{Chart, Sample, charts, percentile};
+use super::growth::{Chart, Sample, charts, percentile};
 
 const LEFT: f64 = 50.0;
 const WIDTH: f64 = 720.0;

@@ -12,21 +12,20 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending, ready};
-use podium_api::Pipeline;
-use podium_api::http::{Server, serve};
-use podium_api::seams::{SystemClock, SystemIds};
+use podium_api::http::Server;
+use podium_api::seams::SystemClock;
 use podium_api::streams::NoPodStreams;
 use podium_bootstrap::{
     ClusterId, Fingerprint, Hello, Joined, MachineIdentity, MemberSet, Standing,
+};
+use podium_control_plane::{
+    API_PORT, RaftStore, StoreOptions, open_store, pipeline, run_controllers, serve_api, serve_peer,
 };
 use podium_controllers::Settings;
 use podium_leader::{Leading, Surroundings};
 use podium_peer::{Applicant, NodeKey, Pace, Peers, Pinned, Protocol, Services, Session};
 use podium_store::disk::os::OsDisk;
-use podium_store::{
-    Encryption, Member, MemberId, Message, Role, Store, StoreHandle, TokioRuntime, Transport,
-    TransportError,
-};
+use podium_store::{Member, MemberId, Message, Role, StoreHandle, Transport, TransportError};
 use podium_types::ObjectKey;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -37,7 +36,7 @@ use tokio::sync::mpsc;
 mod pki;
 
 /// The first word of a member's command line; its [`Place`] follows.
-pub(crate) const ROLE: &str = "member";
+pub(crate) const ROLE: &str = "soak-member";
 const CLUSTER: ClusterId = ClusterId(1);
 /// An hour as it ships, which would be half of a run in which the state grows.
 const EVENTS_STAY: Duration = Duration::from_secs(120);
@@ -74,19 +73,21 @@ pub(crate) enum Order {
 }
 
 pub(crate) async fn run(place: Place) -> anyhow::Result<()> {
-    let log = tracing_subscriber::fmt().with_env_filter("warn,openraft=error");
-    log.with_ansi(false).with_writer(std::io::stderr).init();
     podium_init::heap::keep_small()?;
     let (store, _peers) = open(&place).await?;
     let handle: Arc<dyn StoreHandle> = Arc::new(store.clone());
-    let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
     let config = podium_api::pipeline::Config::default();
-    let pipeline = Pipeline::new(Arc::clone(&handle), clock, ids, config);
+    let pipeline = pipeline(&store, Arc::new(SystemClock::default()), config);
     let settings =
         Settings { leader: name(place.index), event_ttl: EVENTS_STAY, ..Settings::default() };
-    let leading =
-        Leading { store: handle, pipeline: pipeline.clone(), settings, port: 6443, seats: None };
-    tokio::spawn(podium_leader::run(leading, Arc::new(Here)));
+    let leading = Leading {
+        store: handle,
+        pipeline: pipeline.clone(),
+        settings,
+        port: API_PORT,
+        seats: None,
+    };
+    tokio::spawn(run_controllers(leading, Arc::new(Here)));
     let (pki, listener) = (pki::Pki::new(), TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);
     let admin = pki.self_signed(true);
     let greeting = Greeting {
@@ -96,7 +97,7 @@ pub(crate) async fn run(place: Place) -> anyhow::Result<()> {
     };
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(pki.server_config()));
     let server = Server::new(pipeline, Arc::new(NoPodStreams));
-    tokio::spawn(serve(listener, acceptor, server, pki.admin_key(), pending()));
+    tokio::spawn(serve_api(listener, acceptor, server, pki.admin_key(), pending().boxed()));
     println!("{}", serde_json::to_string(&greeting)?);
     tokio::select! {
         reason = store.failure() => bail!("the store has stopped: {reason}"),
@@ -108,7 +109,7 @@ pub(crate) fn name(index: usize) -> String {
     format!("n{}", index + 1)
 }
 
-async fn obey(store: &Store<TokioRuntime>) -> anyhow::Result<()> {
+async fn obey(store: &RaftStore) -> anyhow::Result<()> {
     let (heard, mut lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| heard.send(line).ok()));
     while let Some(line) = lines.recv().await {
@@ -121,7 +122,7 @@ async fn obey(store: &Store<TokioRuntime>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn open(place: &Place) -> anyhow::Result<(Store<TokioRuntime>, Peers)> {
+async fn open(place: &Place) -> anyhow::Result<(RaftStore, Peers)> {
     let keys = place.members.iter().map(|(_, key)| NodeKey::from_pkcs8(key));
     let keys: Vec<NodeKey> = keys.collect::<Result<_, _>>()?;
     let member =
@@ -137,10 +138,8 @@ async fn open(place: &Place) -> anyhow::Result<(Store<TokioRuntime>, Peers)> {
             std::thread::sleep(Duration::from_secs(2));
         }
     });
-    let encryption =
-        Some(Encryption { random: Encryption::system_random, begins_seconds: Some(0) });
-    let config = podium_store::Config { encryption, ..podium_store::Config::new(me.id) };
-    let store = Store::open(config, Arc::new(disk), Arc::new(Cable(peers.transport()))).await?;
+    let options = StoreOptions { member: me.id, factor: 1, first_key_seconds: Some(0) };
+    let store = open_store(options, disk, Arc::new(Cable(peers.transport()))).await?;
     if place.index == 0 && store.status().role == Role::Blank {
         store.initialise(members).await?;
     }
@@ -193,7 +192,7 @@ impl Transport for Cable {
 
 /// The way in, for the store alone.
 #[derive(Default)]
-struct Door(OnceLock<Store<TokioRuntime>>);
+struct Door(OnceLock<RaftStore>);
 
 fn formed<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, String>> {
     ready(Err("this cluster has its machines".to_owned())).boxed()
@@ -214,7 +213,7 @@ impl Services for Door {
 
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {
         let store = self.0.get().filter(|_| !IS_CUT_OFF.load(Ordering::Relaxed));
-        async move { Some(store?.serve(from, message).await) }.boxed()
+        async move { Some(serve_peer(store?, from, message).await) }.boxed()
     }
 
     fn turn_away(&self, message: Message) -> Message {

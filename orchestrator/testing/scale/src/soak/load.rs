@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 
-use crate::rack::{Door, MEMBERS};
+use super::cluster::{Door, MEMBERS};
 
 const CHANGES_A_SECOND: u32 = 100;
 /// Each waits for its answer, so together they keep the pace while a write takes up to 200 ms.

@@ -14,8 +14,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::flatness::Usage;
-use crate::member::{self, Greeting, Order, Place};
+use super::growth::Usage;
+use super::member::{self, Greeting, Order, Place};
 
 pub(crate) const MEMBERS: usize = 3;
 /// How long a fault lasts: several elections.

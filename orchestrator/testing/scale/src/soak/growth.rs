@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::member;
-use crate::rack::MEMBERS;
+use super::cluster::MEMBERS;
+use super::member;
 
 /// The store's history takes six minutes to fill, which must be within the first quarter.
 const SHORTEST: Duration = Duration::from_secs(24 * 60);

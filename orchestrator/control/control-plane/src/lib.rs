@@ -1,0 +1,97 @@
+//! A control-plane member on Tokio: the Raft store, the API server and the controllers.
+//!
+//! The node daemon and the scale and soak tools all assemble their members from these functions. None is generic or `async`, because
+//! such a function is compiled in every crate that uses it, and openraft with it. Crates built with `opt-level = "s"` also reuse the
+//! methods of [`RaftStore`] that are instantiated here.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use podium_api::auth::certificate::AdminKey;
+use podium_api::http::{Server, serve};
+use podium_api::seams::{Clock, SystemIds};
+use podium_api::{Pipeline, pipeline};
+use podium_leader::{Leading, Surroundings};
+use podium_store::disk::os::OsDisk;
+use podium_store::{
+    Config, Encryption, MemberId, Message, Store, StoreError, TokioRuntime, Transport,
+};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+
+/// The API server's port on every node.
+pub const API_PORT: u16 = 6443;
+
+/// A member's replica of the store.
+pub type RaftStore = Store<TokioRuntime>;
+
+/// The store settings that differ between members.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreOptions {
+    pub member: MemberId,
+    /// Multiplies the heartbeat interval and the election timeouts (`timings.factor`).
+    pub factor: u32,
+    /// The creation time of a blank store's first key, in Unix seconds. With `None` a blank store starts unencrypted.
+    pub first_key_seconds: Option<u64>,
+}
+
+impl StoreOptions {
+    fn config(self) -> Config {
+        let encryption = Encryption {
+            random: Encryption::system_random,
+            begins_seconds: self.first_key_seconds,
+        };
+        let mut config = Config { encryption: Some(encryption), ..Config::new(self.member) };
+        let (timings, factor) = (&mut config.timings, self.factor.max(1));
+        timings.heartbeat = timings.heartbeat.saturating_mul(factor);
+        timings.election_min = timings.election_min.saturating_mul(factor);
+        timings.election_max = timings.election_max.saturating_mul(factor);
+        timings.request = timings.request.max(timings.election_max.saturating_mul(5));
+        config
+    }
+}
+
+/// Opens the store and starts Raft on the runtime that polls the future.
+pub fn open_store(
+    options: StoreOptions,
+    disk: OsDisk,
+    transport: Arc<dyn Transport>,
+) -> BoxFuture<'static, Result<RaftStore, StoreError>> {
+    Box::pin(Store::open(options.config(), Arc::new(disk), transport))
+}
+
+/// Handles a store message from another member, which the transport has authenticated.
+pub fn serve_peer(
+    store: &RaftStore,
+    from: MemberId,
+    message: Message,
+) -> BoxFuture<'static, Message> {
+    store.serve(from, message)
+}
+
+/// Creates the API request pipeline over the store.
+pub fn pipeline(store: &RaftStore, clock: Arc<dyn Clock>, config: pipeline::Config) -> Pipeline {
+    Pipeline::new(Arc::new(store.clone()), clock, Arc::new(SystemIds), config)
+}
+
+/// Serves the API over HTTPS until `shutdown` completes.
+pub fn serve_api(
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    server: Arc<Server>,
+    admin: AdminKey,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(serve(listener, acceptor, server, admin, shutdown))
+}
+
+/// Runs the controllers whenever this member is the leader. Never completes.
+pub fn run_controllers(
+    leading: Leading,
+    surroundings: Arc<dyn Surroundings>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move { podium_leader::run(leading, surroundings).await })
+}
