@@ -1,10 +1,10 @@
 //! Recording of Kubernetes Events.
 
-use podium_api::client::SharedClient;
+use podium_api::client::{Refusal, SharedClient};
 use podium_api::seams::Clock;
 use podium_types::kind::resources;
 use podium_types::notice::Known;
-use podium_types::{Notice, ObjectKey, Regarding, Severity};
+use podium_types::{Notice, ObjectKey, Regarding, Severity, object};
 
 /// A notice about a node.
 pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String) -> Notice {
@@ -31,4 +31,12 @@ pub async fn record(client: &SharedClient, clock: &dyn Clock, notice: &Notice) {
     if let Err(refusal) = write(client, notice, clock).await {
         tracing::debug!(reason = %notice.reason, %refusal, "an event is not recorded");
     }
+}
+
+async fn write(client: &SharedClient, notice: &Notice, clock: &dyn Clock) -> Result<(), Refusal> {
+    let known = client.get(&notice.key()).await?.map(|event| Known {
+        uid: object::uid(&event).to_owned(),
+        count: object::i64_at(&event, &["count"]).unwrap_or(1),
+    });
+    client.call(notice.record(known.as_ref(), clock.now())).await.map(drop)
 }

@@ -9,7 +9,7 @@ use podium_node_common::events::record;
 use podium_pod_lifecycle::{Occurrence, merge_status};
 use podium_types::k8s::api::core::v1::{Pod, PodStatus};
 use podium_types::kind::resources;
-use podium_types::{Notice, ObjectKey, Propagation, Regarding, Severity, Step, object};
+use podium_types::{Notice, ObjectKey, Propagation, Regarding, Step, object};
 use tokio::sync::mpsc;
 
 /// How often a report is joined anew to a status that somebody else has changed meanwhile.
@@ -131,13 +131,6 @@ impl Events {
     }
 }
 
-async fn write(client: &SharedClient, notice: &Notice, clock: &dyn Clock) -> Result<(), Refusal> {
-    let known = client.get(&notice.key()).await?.map(|event| Known {
-        uid: object::uid(&event).to_owned(),
-        count: object::i64_at(&event, &["count"]).unwrap_or(1),
-    });
-    client.call(notice.record(known.as_ref(), clock.now())).await.map(drop)
-}
 
 impl EventSink for Events {
     fn record(&self, pod: &PodRef, occurrence: &Occurrence) {
