@@ -286,8 +286,7 @@ scale: build-deps
 
 # Three members under changes and faults, for two hours or MINUTES: docs/soak.md. Several SEEDs may run side by side.
 soak: build-deps
-	cargo build $(PROGRAMS) --example soak
-	$(RELEASE)/examples/soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
+	cargo run --release --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 clean:
 	rm -rf .podium/clusters .podium/image

@@ -36,11 +36,11 @@ pub struct Sources {
 }
 
 /// An image as it comes, and how long it is, if that is known.
-pub type Offer = (Option<u64>, Body);
+pub(crate) type Offer = (Option<u64>, Body);
 
 impl Sources {
     /// The image from the first that has it; the error says why there is none.
-    pub async fn open(&self, image: &OsImage) -> Result<Offer, String> {
+    pub(crate) async fn open(&self, image: &OsImage) -> Result<Offer, String> {
         let holders = holders(&self.state.local(), &image.digest, &self.name);
         let mut last = None;
         for machine in holders {

@@ -11,6 +11,7 @@ use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange, 
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::{LogOptions, NoPodStreams};
 use podium_api::{Pipeline, User, bootstrap};
+use podium_bootstrap::Joined;
 use podium_controllers::health::Timings;
 use podium_images::Images;
 use podium_init::os_image::OsVersion;
@@ -20,8 +21,8 @@ use podium_membership::join_client;
 use podium_membership::join_server::Enroller;
 use podium_membership::startup::{Cluster, Meeting, Opened, Options};
 use podium_node_telemetry::crash_log::Copies;
-use podium_peer::Protocol;
 use podium_peer::operator::{self, OperatorError};
+use podium_peer::{Pace, Protocol};
 use podium_pki::ca::Authority;
 use podium_store::{Electorate as _, Member, MemberChange, MemberId, Role, Roll, StoreHandle};
 use podium_types::ObjectKey;

@@ -131,7 +131,6 @@ impl Events {
     }
 }
 
-
 impl EventSink for Events {
     fn record(&self, pod: &PodRef, occurrence: &Occurrence) {
         let notice = Notice {

@@ -350,7 +350,7 @@ mod tests {
         }
     }
 
-    async fn put(store: &EphemeralStore, id: u128, key: &ObjectKey, value: Value) -> u64 {
+    async fn put(store: &EphemeralStore, id: u128, key: &ObjectKey, value: serde_json::Value) -> u64 {
         let put = Operation::Put { key: key.storage_key().into(), value: value.to_string().into() };
         let id = TransactionId(id);
         store

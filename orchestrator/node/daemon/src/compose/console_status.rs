@@ -110,7 +110,7 @@ fn standing(checkup: &Checkup) -> Option<(String, Vec<String>)> {
     // A worker is told no conditions of other nodes, but it beats to every voter.
     let is_there = |name: &str| match parts.mirror {
         Some(_) => board.silence_of(name) < board.timings().silence,
-        None => self_check::is_ready(&view, name),
+        None => podium_node_common::readiness::is_ready(&view, name),
     };
     let missing = voters.filter(|name| **name != parts.name && !is_there(name)).cloned().collect();
     Some((if parts.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
