@@ -15,8 +15,11 @@ MINUTES ?= 60
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 AS_ROOT := $(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E")
 TARGET := x86_64-unknown-linux-gnu
-# Where cargo puts the programs that the image ships.
-RELEASE = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/null | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/$(TARGET)/release
+# The Cargo profile of the shipped binaries: `release` builds faster, `dist` runs faster.
+BUILD_PROFILE = release
+release bench scale soak: BUILD_PROFILE = dist
+# Cargo's output directory for that profile.
+RELEASE = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/null | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/$(TARGET)/$(BUILD_PROFILE)
 PODIUM = $(RELEASE)/podium
 # A copy of the image, so that a build while a cluster runs does not change what it boots.
 IMAGE = .podium/image
@@ -34,25 +37,26 @@ PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
 RELEASE_PACKAGES = qemu-utils xorriso
 TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip systemd-boot-efi umoci zstd
 
-# What each stage of `make test` may take: seconds on two processors, with nothing built before. One that needs more is a stage to
-# look at, not a number to raise. `lint` builds what the tests are, `image` what ships; `unit` runs beside `image`, `vm` beside `spare`.
-BUDGET_lint = 780
-BUDGET_unit = 240
-BUDGET_image = 780
-BUDGET_vm = 1800
-BUDGET_spare = 1800
+# Time budget of each stage of `make test`, in seconds, for a cold build on two cores. `lint` builds the tests and `image` builds the
+# product. `unit` runs in parallel with `image`, and `sim` with `e2e`, so the total is 40 minutes.
+BUDGET_lint = 600
+BUDGET_unit = 480
+BUDGET_image = 840
+BUDGET_e2e = 960
+BUDGET_sim = 960
 
-# stage: a name and a command; prints how long it took, and keeps it for the table at the end.
+# stage: a name and a command. Prints the elapsed time and the CPU time of waited-for processes, and records them for the summary.
 define stage
 @echo "==== $(1)"; started=$$(date +%s); $(2); code=$$?; took=$$(($$(date +%s) - started)); \
-mkdir -p .podium; printf '%-6s %5d s of %5d s%s\n' $(1) $$took $(BUDGET_$(1)) \
-	"$$([ $$took -le $(BUDGET_$(1)) ] || echo '   <-- has outgrown its budget')" | tee -a $(STAGES); exit $$code
+cpu=$$(awk -v hz=$$(getconf CLK_TCK) '{ print int(($$16 + $$17) / hz) }' /proc/$$$$/stat); \
+mkdir -p .podium; printf '%-6s %5d s of %5d s, %5d CPU-seconds%s\n' $(1) $$took $(BUDGET_$(1)) $$cpu \
+	"$$([ $$took -le $(BUDGET_$(1)) ] || echo '   <-- over budget')" | tee -a $(STAGES); exit $$code
 endef
 STAGES = .podium/stages
 
 # What the image ships, and every test there is. Cargo chooses a dependency's features by what is built together, so whatever names
 # these sets finds the crates of the stage before it, and whatever names one crate builds them again.
-PROGRAMS = --release --locked -p podium -p podium-init -p podium-node -p podium-shim
+PROGRAMS = --profile $(BUILD_PROFILE) --locked -p podium -p podium-init -p podium-node -p podium-shim
 TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 # Those that need mistakes made on purpose.
 PLANTED = binary(planted) + test(planted::)
@@ -69,7 +73,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long unit-stage image-stage e2e-stage sim-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
@@ -98,7 +102,7 @@ image: programs
 release:
 	@[ -n "$${PODIUM_RELEASE_KEY}$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
 	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
-	@$(MAKE) --no-print-directory programs
+	@$(MAKE) --no-print-directory programs BUILD_PROFILE=$(BUILD_PROFILE)
 	$(call install,$(RELEASE_PACKAGES))
 	$(PODIUM) image build --out $(IMAGE)
 	$(PODIUM) image build --hardware metal --out $(RELEASED)-metal
@@ -122,20 +126,20 @@ test: test-deps
 	@rm -f $(STAGES)
 	$(call stage,lint,$(MAKE) --no-print-directory lint)
 	@$(MAKE) --no-print-directory --jobs=2 unit-stage image-stage
-	@$(MAKE) --no-print-directory --jobs=2 --keep-going vm-stage spare-stage; code=$$?; cat $(STAGES); exit $$code
+	@$(MAKE) --no-print-directory --jobs=2 --keep-going e2e-stage sim-stage; code=$$?; cat $(STAGES); exit $$code
 
 # Tests often wait: what only computes, and has no time to keep, has what they leave of the processors.
 unit-stage:
 	$(call stage,unit,$(MAKE) --no-print-directory unit)
 
 image-stage:
-	$(call stage,image,nice -n 19 $(MAKE) --no-print-directory --jobs=1 simulator image)
+	$(call stage,image,nice -n 19 $(MAKE) --no-print-directory --jobs=1 image)
 
-vm-stage:
-	$(call stage,vm,$(MAKE) --no-print-directory vm)
+e2e-stage:
+	$(call stage,e2e,$(MAKE) --no-print-directory vm)
 
-spare-stage:
-	$(call stage,spare,nice -n 19 $(MAKE) --no-print-directory sim-all loss-all planted deny)
+sim-stage:
+	$(call stage,sim,nice -n 19 $(MAKE) --no-print-directory --jobs=1 sim-all loss-all planted deny)
 
 lint: test-deps lint-scripts
 	cargo fmt --all --check
@@ -241,8 +245,8 @@ long: simulator image test-deps
 # Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.
 bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
-	cargo build --release --locked -p podium-sim
-	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
+	cargo build $(PROGRAMS) -p podium-sim
+	cargo build --profile $(BUILD_PROFILE) --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
 	--example serve --example serve_names --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
 	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
@@ -272,7 +276,7 @@ fuzz: build-deps
 
 # The control plane under hollow nodes, over the wire: docs/scale.md. STORIES=pods,death for less than all.
 scale: build-deps
-	cargo run --release --locked -p podium-scale -- $(if $(filter command%,$(origin NODES)),--nodes $(NODES)) \
+	cargo run --profile $(BUILD_PROFILE) --locked -p podium-scale -- $(if $(filter command%,$(origin NODES)),--nodes $(NODES)) \
 	$(if $(MEMBERS),--members $(MEMBERS)) $(if $(FACTOR),--factor $(FACTOR)) \
 	$(if $(PODS),--pods $(PODS)) $(if $(STORIES),--stories $(STORIES)) $(if $(DEADLINE),--deadline $(DEADLINE))
 
