@@ -81,6 +81,21 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("seal", phases::seal_root),
 ];
 
+/// The boot of a [native](podium_init::native) machine, which has no hardware and finds its file systems mounted.
+pub(crate) const NATIVE_PHASES: &[Phase] = &[
+    Phase::new("log", phases::start_log_server),
+    Phase::new("kernel", phases::set_kernel_parameters),
+    CONFIG,
+    Phase::new("network", phases::start_network),
+    STATE,
+    RECORDER,
+    SLOTS,
+    HOSTNAME,
+    TUNING,
+    Phase::new("socket", phases::open_control_socket),
+    NODE,
+];
+
 /// What becomes possible by a drive that came late, a first config, or the key of STATE.
 pub(crate) const LATE_PHASES: &[Phase] = &[CONFIG, STATE, RECORDER, SLOTS, HOSTNAME, TUNING, NODE];
 

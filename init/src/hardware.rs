@@ -75,7 +75,10 @@ impl Port {
     /// The link of this name, if hardware is behind it.
     pub fn named(name: &str) -> Option<Self> {
         let folder = Path::new("/sys/class/net").join(name);
-        let device = fs::canonicalize(folder.join("device")).ok()?;
+        let device = match text(&folder.join("ifalias")).as_str() {
+            podium_link::netlink::NIC_ALIAS => folder.clone(),
+            _ => fs::canonicalize(folder.join("device")).ok()?,
+        };
         let own = text(&folder.join("bonding_slave/perm_hwaddr"));
         let is_pci = |name: &String| matches("????:??:??.?", name);
         Some(Self {
@@ -122,6 +125,10 @@ pub fn ports() -> Vec<Port> {
 
 /// All drives that hold something, by name.
 pub fn drives() -> Vec<Drive> {
+    if crate::native::is_native() {
+        // sysfs lists the host's drives.
+        return Vec::new();
+    }
     entries("/sys/block").iter().filter_map(|folder| drive(folder)).collect()
 }
 

@@ -10,6 +10,7 @@
 //! - [`sealing`]: what the keys of an encrypted STATE are made of.
 //! - [`heap`]: how `node` keeps no more memory than it uses.
 //! - [`log_filter`]: how the kernel's command line says what `node` logs.
+//! - [`native`]: machines that run in namespaces on a host's kernel.
 //! - [`os_image`]: what an image of the operating system says of itself, before it runs.
 //! - [`slots`]: the versions on a machine's EFI system partition, and how they are written so that one always boots.
 //! - [`recorder`]: what a machine said in its last boots, and how each of them ended.
@@ -29,6 +30,7 @@ pub mod heap;
 pub mod log_filter;
 pub mod maintenance;
 pub mod mirrors;
+pub mod native;
 pub mod os_image;
 pub mod protocol;
 pub mod recorder;

@@ -62,7 +62,7 @@ use std::process::ExitCode;
 
 use boot::Boot;
 use init::Init;
-use podium_init::stderr;
+use podium_init::{native, stderr};
 
 fn main() -> ExitCode {
     // For the children; process 1 replaces the hook.
@@ -73,6 +73,7 @@ fn main() -> ExitCode {
         Some("modules") => modules::child::run(),
         Some("record") => record::run(),
         Some("install") => install::child::run(),
+        Some(native::PROBE_ARGUMENT) => ExitCode::SUCCESS,
         Some(_) | None if std::process::id() == 1 => process_1(),
         Some(_) | None => {
             stderr::write_last_line(
@@ -88,9 +89,14 @@ fn process_1() -> ! {
     shutdown::reboot_on_panic();
     // Before the first child or thread starts: no exit may be missed, and threads inherit the mask.
     let signals = event_loop::block_signals();
-    alarm::set();
+    let phases = if native::is_native() {
+        boot::NATIVE_PHASES
+    } else {
+        alarm::set();
+        boot::PHASES
+    };
     let mut init = Init::new();
-    let mut boot = Boot::new(boot::PHASES);
+    let mut boot = Boot::new(phases);
     boot.advance(&mut init);
     event_loop::run(init, boot, signals)
 }

@@ -31,6 +31,15 @@ impl Modules {
 
     /// Loads one that a program asks for.
     pub(crate) fn load(&mut self, name: &str) -> Result<(), String> {
+        if podium_init::native::is_native() {
+            return match name {
+                // The host's kernel loads these on first use.
+                "loop" | "sctp" | "nfsv3" | "nfsv4" => Ok(()),
+                _ => Err(format!(
+                    "the native provider does not support the kernel module {name}; use the QEMU provider"
+                )),
+            };
+        }
         if !self.loader.has(name) {
             return Err(format!("the image has no module {name}"));
         }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use podium_init::config::Proxy;
 use podium_init::protocol::{Health, NodeReport, NodeStatus};
-use podium_init::{heap, log_filter};
-use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
+use podium_init::{heap, log_filter, native};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::console::{say, uptime, warn};
 use crate::hardware_wait;
@@ -188,9 +188,15 @@ fn spawn(role: &Role) -> io::Result<u32> {
         command.env(log_filter::ENVIRONMENT_VARIABLE, filter);
     }
     let child = crate::spawn::spawn(&mut command)?;
-    let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), OOM_SCORE);
-    let limit = Rlimit { current: Some(DESCRIPTORS), maximum: Some(DESCRIPTORS) };
-    if let Err(error) = prlimit(Some(Pid::from_child(&child)), Resource::Nofile, limit) {
+    // A native machine must not outrank the host's own processes.
+    if !native::is_native() {
+        let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), OOM_SCORE);
+    }
+    let pid = Some(Pid::from_child(&child));
+    let set = |limit| prlimit(pid, Resource::Nofile, Rlimit { current: limit, maximum: limit });
+    // Without CAP_SYS_RESOURCE, the present hard limit is the best available.
+    if let Err(error) = set(Some(DESCRIPTORS)).or_else(|_| set(getrlimit(Resource::Nofile).maximum))
+    {
         warn(&format!("the node may open few files only: {error}"));
     }
     Ok(child.id())

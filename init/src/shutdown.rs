@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use podium_init::native;
 use podium_init::protocol::ShutdownKind;
 use podium_init::recorder::{FOLDER, note_end, this_boot};
 use rustix::system::{RebootCommand, reboot};
@@ -136,6 +137,9 @@ pub(crate) fn finish(shutdown: &Shutdown) {
     mirrors::release_gates();
     note(&shutdown.end());
     file_systems::close();
+    if native::is_native() {
+        exit_native(shutdown);
+    }
     for device in &shutdown.wipes {
         match table::blank(device) {
             Ok(()) => say(&format!("{} is blank", device.display())),
@@ -158,6 +162,18 @@ pub(crate) fn finish(shutdown: &Shutdown) {
     }
 }
 
+/// A native machine may not call reboot(2). Its provider acts on the exit code.
+fn exit_native(shutdown: &Shutdown) -> ! {
+    let (action, code) = match shutdown.kind {
+        ShutdownKind::PowerOff => ("powering off", 0),
+        ShutdownKind::Reboot if shutdown.wipes.is_empty() => ("rebooting", native::EXIT_REBOOT),
+        ShutdownKind::Reboot => ("rebooting with a blank disk", native::EXIT_WIPE),
+    };
+    say(action);
+    podium_init::stderr::flush();
+    std::process::exit(code)
+}
+
 /// For the flight recorder. Whoever has no STATE has none.
 fn note(why: &str) {
     if let Err(error) = note_end(Path::new(FOLDER), &this_boot(), why) {
@@ -175,7 +191,7 @@ pub(crate) fn reboot_on_panic() {
         note(&why);
         signal_all(Signal::SIGKILL);
         mirrors::release_gates();
-        rustix::fs::sync();
+        file_systems::sync();
         std::process::exit(1);
     }));
 }

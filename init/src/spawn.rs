@@ -23,6 +23,7 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
 
 /// Gives up every capability of this process but these, for good.
 pub(crate) fn keep_capabilities(kept: CapabilitySet) -> io::Result<()> {
+    let kept = kept & rustix::thread::capabilities(None)?.permitted;
     for capability in CapabilitySet::all().difference(kept).iter() {
         // One that this kernel does not know cannot be had either.
         let _ = rustix::thread::remove_capability_from_bounding_set(capability);

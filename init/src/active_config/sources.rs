@@ -6,6 +6,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use podium_init::config::{self, Problem};
+use podium_init::native;
 use podium_init::protocol::ConfigSource;
 
 use crate::console::warn;
@@ -25,7 +26,8 @@ const MEDIA: [(&str, &str, ConfigSource); 2] = [
 
 /// The first text that there is, and where it was found.
 pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, String)>, Problem> {
-    let text = read(Path::new(FW_CFG)).map_err(unreadable("the hypervisor's config".to_owned()))?;
+    let file = if native::is_native() { native::CONFIG } else { FW_CFG };
+    let text = read(Path::new(file)).map_err(unreadable("the hypervisor's config".to_owned()))?;
     if let Some(text) = text {
         return Ok(Some((ConfigSource::FwCfg, text)));
     }

@@ -34,6 +34,11 @@ pub(super) fn mount_kernel_file_systems(_: &mut Init) -> Outcome {
     Ok(format!("{mounted} file systems; cgroup controllers: {controllers}"))
 }
 
+pub(super) fn start_log_server(_: &mut Init) -> Outcome {
+    podium_init::recorder::kmsg::serve_native_log().map_err(|error| error.to_string())?;
+    Ok("separate from the host's kernel log".to_owned())
+}
+
 pub(super) fn set_kernel_parameters(init: &mut Init) -> Outcome {
     let sysctl::Applied { set, missing } = sysctl::apply();
     // Ctrl-Alt-Del becomes a signal to process 1 instead of a reset.

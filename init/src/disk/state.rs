@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use podium_init::config::Machine;
-use podium_init::hardware;
 use podium_init::protocol::{StateStatus, Wipe};
+use podium_init::{hardware, native};
 
 use super::decide::{Contents, Decision, Disk, DiskPreference, decide, has_state};
 use super::ext4::{self, PartitionContents, TemplateError};
@@ -25,6 +25,9 @@ pub(crate) const MOUNT_POINT: &str = "/var";
 ///   processes with CAP_SYS_RESOURCE, the node's own: whatever volumes hold, the log and the records have room, and a pod can
 ///   be deleted.
 const OPTIONS: &std::ffi::CStr = c"errors=remount-ro,resuid=4294967294";
+/// The name of a native machine's STATE in its status. It has no device node.
+const PROVIDED_DEVICE: &str = "disk.raw";
+
 /// Folders that programs expect.
 const FOLDERS: &[&str] = &[
     "lib",
@@ -110,6 +113,10 @@ impl StatePartition {
         if self.is_mounted() {
             return;
         }
+        if native::is_native() {
+            self.status = provided();
+            return;
+        }
         let now = drives();
         let first = self.drives.take().map_or_else(|| now.clone(), |(first, _)| first);
         let preference = DiskPreference { named, late: first != now };
@@ -169,6 +176,9 @@ impl StatePartition {
 
     /// What is to be made blank for a reset, in order.
     pub(crate) fn devices(&self, wipe: Wipe) -> Vec<PathBuf> {
+        if native::is_native() {
+            return vec![PROVIDED_DEVICE.into()];
+        }
         let Some((disk, partition)) = self.place.clone() else { return Vec::new() };
         match wipe {
             Wipe::State => vec![partition],
@@ -255,16 +265,29 @@ fn mount(partition: &Path, inside: &Path, made: bool) -> Result<StateStatus, Sta
     let folder = Path::new(MOUNT_POINT);
     ext4::mount(inside, folder, OPTIONS, made)
         .map_err(|source| StateError::Mount { device: partition.to_owned(), source })?;
-    for name in FOLDERS {
-        // A full disk must not stop the machine; whoever needs the folder will say so.
-        let _ = fs::create_dir_all(folder.join(name));
-    }
+    create_directories();
     Ok(StateStatus::Mounted {
         device: partition.display().to_string(),
         size_bytes: scan::bytes_of(partition),
         made,
         encrypted: inside != partition,
     })
+}
+
+/// The STATE that the native provider has mounted.
+fn provided() -> StateStatus {
+    let made = !Path::new(MOUNT_POINT).join("lib").exists();
+    create_directories();
+    let size_bytes =
+        rustix::fs::statvfs(MOUNT_POINT).map_or(0, |it| it.f_blocks.saturating_mul(it.f_frsize));
+    StateStatus::Mounted { device: PROVIDED_DEVICE.to_owned(), size_bytes, made, encrypted: false }
+}
+
+fn create_directories() {
+    for name in FOLDERS {
+        // A full disk must not stop the machine. The component that needs the directory reports the error.
+        let _ = fs::create_dir_all(Path::new(MOUNT_POINT).join(name));
+    }
 }
 
 fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {

@@ -12,6 +12,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::native::{self, is_native};
+
+mod emulated;
+
 const DEVICE: &str = "/dev/kmsg";
 /// The kernel does not read a record into less.
 const RECORD_BYTES: usize = 8192;
@@ -59,7 +63,11 @@ impl Reader {
     /// # Errors
     /// There is no log, or it is not for us.
     pub fn open() -> io::Result<Self> {
-        Ok(Self::of(File::open(DEVICE)?))
+        Ok(Self::of(if is_native() {
+            emulated::open_reader(native::DIRECTORY.as_ref())?
+        } else {
+            File::open(DEVICE)?
+        }))
     }
 
     /// A reader of something else that gives one record with each read.
@@ -147,7 +155,7 @@ impl Voice {
     /// Says it. What the kernel does not take is lost: a log must not hold up who writes it.
     pub fn say(&self, text: &str) {
         if self.device.get().is_none()
-            && let Ok(device) = File::options().write(true).open(DEVICE)
+            && let Ok(device) = open_writer()
         {
             let _ = self.device.set(device);
         }
@@ -169,6 +177,21 @@ impl Write for &Voice {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn open_writer() -> io::Result<File> {
+    if is_native() {
+        return emulated::open_writer(native::DIRECTORY.as_ref());
+    }
+    File::options().write(true).open(DEVICE)
+}
+
+/// Starts the threads that replace `/dev/kmsg` on a native machine.
+///
+/// # Errors
+/// A socket or a thread cannot be created.
+pub fn serve_native_log() -> io::Result<()> {
+    emulated::serve(native::DIRECTORY.as_ref())
 }
 
 /// A text as the kernel takes it: line by line, none too long.

@@ -54,12 +54,15 @@ pub(crate) struct Applied {
 
 /// Sets all parameters.
 pub(crate) fn apply() -> Applied {
-    let missing: Vec<&str> = SYSCTLS
-        .iter()
+    // On a shared kernel, only the parameters of the network namespace belong to the machine.
+    let is_native = podium_init::native::is_native();
+    let own = SYSCTLS.iter().filter(|Sysctl(name, _)| !is_native || name.starts_with("net/"));
+    let missing: Vec<&str> = own
+        .clone()
         .filter(|Sysctl(name, value)| fs::write(Path::new(FOLDER).join(name), value).is_err())
         .map(|Sysctl(name, _)| *name)
         .collect();
-    Applied { set: SYSCTLS.len().saturating_sub(missing.len()), missing }
+    Applied { set: own.count().saturating_sub(missing.len()), missing }
 }
 
 /// Whether this kernel has a parameter, by its file.

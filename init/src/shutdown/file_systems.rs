@@ -50,7 +50,14 @@ pub(super) fn close() {
         }
     }
     // It also meets file systems that are mounted nowhere any more, and still wait for their servers.
-    within_limit(rustix::fs::sync);
+    within_limit(sync);
+}
+
+/// Flushes all file systems, unless that would include those of a native machine's host.
+pub(super) fn sync() {
+    if !podium_init::native::is_native() {
+        rustix::fs::sync();
+    }
 }
 
 /// The last first. The table's form: proc_pid_mountinfo(5).

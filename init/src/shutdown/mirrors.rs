@@ -20,6 +20,10 @@ pub(super) fn release_gates() {
 
 /// Lets the files of copies go, as far as nobody has their volumes mounted. Writers on other machines notice at once.
 pub(super) fn take_down() {
+    if podium_init::native::is_native() {
+        // sysfs lists the host's arrays.
+        return;
+    }
     for offer in named(&Path::new(TARGET).join("subsystems"), OFFER) {
         let _ = shut_offer(&offer);
     }

@@ -30,6 +30,7 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use crate::Cidr;
 
 mod advertised;
+mod bridge;
 mod overlay;
 mod proxy;
 mod stacked;
@@ -38,6 +39,10 @@ pub use overlay::{Neighbour, NeighbourTable, Vxlan};
 pub use proxy::OnLink;
 pub use stacked::BondMode;
 
+/// The alias of a veth that serves as a native machine's NIC. Such a link has no [`Link::kind`], like hardware.
+pub const NIC_ALIAS: &str = "podium-nic";
+
+const EOPNOTSUPP: i32 = 95;
 const EEXIST: i32 = 17;
 const ENODEV: i32 = 19;
 const ENOENT: i32 = 2;
@@ -190,7 +195,8 @@ impl Netlink {
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(|_| ())
     }
 
-    /// Makes a dummy link; one of that name that exists already is kept.
+    /// Makes a dummy link; one of that name that exists already is kept. On a kernel without the driver, a bridge without ports takes
+    /// its place.
     ///
     /// # Errors
     /// [`NetlinkError`].
@@ -200,7 +206,14 @@ impl Netlink {
         message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Dummy)]));
         let doing = format!("making the dummy link {name}");
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        self.call_unless(RouteNetlinkMessage::NewLink(message), flags, &doing, &[EEXIST])
+        match self.call_unless(RouteNetlinkMessage::NewLink(message), flags, &doing, &[EEXIST]) {
+            Err(NetlinkError::Refused { source, .. })
+                if source.raw_os_error() == Some(EOPNOTSUPP) =>
+            {
+                self.add_bridge(name)
+            }
+            result => result,
+        }
     }
 
     /// Makes a pair of links, `name` here and `peer_name` in another namespace, both with that MTU; if there is a link `name`
@@ -480,6 +493,13 @@ fn link(message: &RouteNetlinkMessage) -> Option<Link> {
             }
             _ => {}
         }
+    }
+    if message
+        .attributes
+        .iter()
+        .any(|it| matches!(it, LinkAttribute::IfAlias(it) if it == NIC_ALIAS))
+    {
+        found.kind = None;
     }
     Some(found)
 }

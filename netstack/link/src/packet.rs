@@ -7,9 +7,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::libc;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
-};
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, send, socket};
 
 /// Larger than any frame without offloading, and a DHCP message is far smaller; the rest of a longer frame is cut.
 const FRAME_BYTES: usize = 2048;
@@ -26,11 +24,23 @@ impl PacketSocket {
     /// # Errors
     /// The kernel's, as when the link is gone.
     pub fn open(link: u32) -> io::Result<Self> {
+        Self::bind(link, libc::ETH_P_ALL)
+    }
+
+    /// Opens a socket that receives nothing, and so does not slow the link down.
+    ///
+    /// # Errors
+    /// As [`PacketSocket::open`].
+    pub fn open_for_sending(link: u32) -> io::Result<Self> {
+        Self::bind(link, 0)
+    }
+
+    fn bind(link: u32, protocol: libc::c_int) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let socket = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll)?;
+        let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
         let address = libc::sockaddr_ll {
             sll_family: u16::try_from(libc::AF_PACKET).unwrap_or_default(),
-            sll_protocol: u16::try_from(libc::ETH_P_ALL).unwrap_or_default().to_be(),
+            sll_protocol: u16::try_from(protocol).unwrap_or_default().to_be(),
             sll_ifindex: i32::try_from(link).unwrap_or_default(),
             sll_hatype: 0,
             sll_pkttype: 0,

@@ -15,6 +15,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
+use podium_init::native::is_native;
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 
 use crate::error::{DiskError, failed};
 
@@ -133,6 +135,10 @@ impl LoopDevice {
 
     /// A discard would give the file's reserved blocks away.
     pub(crate) fn refuse_discards(&self) -> Result<(), DiskError> {
+        if is_native() {
+            // The limit would stay on the host's device after the volume is closed.
+            return Ok(());
+        }
         let limit = Path::new(DEVICES).join(&self.name).join("queue/discard_max_bytes");
         fs::write(&limit, "0").map_err(failed("write", &limit))
     }
@@ -176,6 +182,9 @@ impl LoopDevice {
     /// For writing: one that is configured through a descriptor for reading is read-only.
     fn open(name: String) -> Result<Self, DiskError> {
         let path = Path::new("/dev").join(&name);
+        if !path.exists() {
+            create_node(&name, &path).map_err(failed("create", &path))?;
+        }
         let device = File::options().read(true).write(true).open(&path);
         Ok(Self { name, device: device.map_err(failed("open", &path))? })
     }
@@ -199,6 +208,18 @@ fn unused(control: &File, life: Life) -> nix::Result<i32> {
         }
     }
     Err(Errno::ENOSPC)
+}
+
+/// For a `/dev` that is not a devtmpfs.
+fn create_node(name: &str, path: &Path) -> std::io::Result<()> {
+    let numbers = fs::read_to_string(Path::new(DEVICES).join(name).join("dev"))?;
+    let parse =
+        |(major, minor): (&str, &str)| Some(makedev(major.parse().ok()?, minor.parse().ok()?));
+    let device = numbers.trim().split_once(':').and_then(parse).ok_or(Errno::ENODEV)?;
+    match mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device) {
+        Err(rustix::io::Errno::EXIST) => Ok(()),
+        result => Ok(result?),
+    }
 }
 
 /// Empty for a device without a file.

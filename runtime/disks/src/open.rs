@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 
 use podium_init::ext4::{self, BLOCK_BYTES, Superblock, VOLUME_UUID};
+use podium_init::native::is_native;
 use rustix::mount::{UnmountFlags, unmount};
 use sha2::{Digest as _, Sha256};
 
@@ -90,7 +91,12 @@ impl Disks {
             mount::put(&mounted.map_err(failed("mount", Path::new(name)))?, &folder)?;
         }
         if !mount::each(options).any(|option| option == "ro") {
-            self.fit_mounted(name, device, bytes)?;
+            match self.fit_mounted(name, device, bytes) {
+                // The host withholds CAP_SYS_RESOURCE, as `podium up` has reported. The file system keeps its template's size.
+                Err(DiskError::Io { source, .. })
+                    if source.kind() == ErrorKind::PermissionDenied && is_native() => {}
+                result => result?,
+            }
             make_own(&open(device)?, &folder, name).map_err(failed("prepare", &folder))?;
         }
         Ok(folder)

@@ -150,6 +150,10 @@ impl Group {
     ) -> Result<(), CgroupError> {
         let path = self.path().join(file);
         if !path.exists() {
+            if crate::native::is_native() {
+                // `podium up` has reported that the host cannot enforce this limit.
+                return Ok(());
+            }
             return Err(CgroupError::NoController { file, controller });
         }
         fs::write(&path, &value).map_err(|source| CgroupError::Value { file, value, source })

@@ -68,7 +68,10 @@ fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecErro
         rule(LinuxDeviceType::C, None, None, "m")?,
         rule(LinuxDeviceType::B, None, None, "m")?,
     ];
-    for (major, minor) in USUAL {
+    // On a native machine, 5:1 is the host's console.
+    let is_allowed =
+        |device: &(i64, Option<i64>)| *device != (5, Some(1)) || !crate::native::is_native();
+    for (major, minor) in USUAL.into_iter().filter(is_allowed) {
         rules.push(rule(LinuxDeviceType::C, Some(major), minor, "rwm")?);
     }
     for node in given {

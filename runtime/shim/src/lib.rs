@@ -34,6 +34,7 @@ mod leaks;
 mod log;
 mod loopback;
 mod mount_points;
+mod native;
 mod pod;
 mod poll;
 mod process;

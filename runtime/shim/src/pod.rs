@@ -185,6 +185,7 @@ fn failed(action: impl Into<String>) -> impl FnOnce(io::Error) -> SetUpError {
 
 /// How likely the kernel is to kill this process for memory. Only a wish: lowering it needs a capability that tests lack.
 pub(crate) fn set_oom_score(adjustment: i32) {
+    let adjustment = crate::native::clamp_oom_score(adjustment);
     let _ = fs::write("/proc/self/oom_score_adj", adjustment.to_string());
 }
 

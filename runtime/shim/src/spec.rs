@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::devices::Node;
 use crate::identity::Identity;
+use crate::native;
 
 /// Kernel files that tell about, or reach, other containers and the machine.
 const MASKED: [&str; 11] = [
@@ -84,6 +85,9 @@ pub(crate) fn build(parts: &Parts<'_>) -> Value {
     if !security.privileged && !security.unmasked_proc {
         linux["maskedPaths"] = json!(MASKED.iter().chain(&MASKED_HARDWARE).collect::<Vec<_>>());
         linux["readonlyPaths"] = json!(READ_ONLY);
+    } else if native::is_native() && parts.users.is_none() {
+        let others = READ_ONLY.into_iter().filter(|path| *path != "/proc/sys").map(PathBuf::from);
+        linux["readonlyPaths"] = json!(others.chain(native::global_sysctls()).collect::<Vec<_>>());
     }
     if !parts.nodes.is_empty() {
         linux["devices"] = parts.nodes.iter().map(device).collect();
@@ -172,7 +176,7 @@ fn process(parts: &Parts<'_>) -> Value {
         "capabilities": { "bounding": names, "effective": held, "permitted": held },
     });
     if let Some(adjustment) = container.resources.oom_score_adj {
-        process["oomScoreAdj"] = json!(adjustment);
+        process["oomScoreAdj"] = json!(native::clamp_oom_score(adjustment));
     }
     if container.security.no_new_privileges {
         process["noNewPrivileges"] = json!(true);
@@ -226,6 +230,7 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
 
 fn kernel_mounts(parts: &Parts<'_>) -> Vec<Value> {
     let access = if parts.container.security.privileged { "rw" } else { "ro" };
+    let sysfs_access = if native::is_native() { "ro" } else { access };
     let one = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({ "destination": destination, "type": kind, "source": source, "options": options });
     vec![
         one("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"]),
@@ -239,7 +244,7 @@ fn kernel_mounts(parts: &Parts<'_>) -> Vec<Value> {
         ),
         json!({ "destination": "/dev/shm", "type": "bind", "source": parts.shm, "options": ["rbind", "rw"] }),
         one("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        one("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access]),
+        one("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", sysfs_access]),
         one(
             "/sys/fs/cgroup",
             "cgroup",

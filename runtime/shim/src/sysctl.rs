@@ -5,6 +5,7 @@ use std::path::Path;
 
 use podium_shim_protocol::PodConfig;
 
+use crate::native;
 use crate::pod::SetUpError;
 
 /// When a sysctl is set.
@@ -18,11 +19,13 @@ pub(crate) enum Stage {
 
 /// Sets the sysctls of one stage. Rejects every sysctl that would affect the node.
 pub(crate) fn apply(config: &PodConfig, stage: Stage) -> Result<(), SetUpError> {
+    let root = if native::is_native() { native::SYSCTLS } else { "/proc/sys" };
     for (name, value) in &config.sysctls {
         let path = path_of(name);
         if stage_of(config, &path).ok_or_else(|| SetUpError::Sysctl(name.clone()))? == stage {
-            fs::write(Path::new("/proc/sys").join(path), value).map_err(|source| {
-                SetUpError::Io { action: format!("set sysctl {name} to {value:?}"), source }
+            fs::write(Path::new(root).join(path), value).map_err(|source| SetUpError::Io {
+                action: format!("set sysctl {name} to {value:?}"),
+                source,
             })?;
         }
     }

@@ -45,7 +45,8 @@ pub(crate) fn held_bytes(group: &Path) -> u64 {
 /// The bytes that a group uses, and the counters of its `memory.stat` by their names.
 fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
     let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
-    let stat = read("memory.stat");
+    let stat = read_to_string(group.join("memory.stat"))
+        .unwrap_or_else(|_| format!("anon {}", anonymous_bytes(group)));
     let of = move |name: &str| counter(&stat, name).unwrap_or_default();
     // The root has no such file.
     let all = read("memory.current")
@@ -53,6 +54,20 @@ fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
         .parse()
         .unwrap_or_else(|_| of("anon").saturating_add(of("file")));
     (all, of)
+}
+
+/// An estimate for hosts without the memory controller: the anonymous memory of the processes in a cgroup and its descendants.
+fn anonymous_bytes(group: &Path) -> u64 {
+    let of_process = |pid: &str| {
+        let status = read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+    };
+    let entries = std::fs::read_dir(group).into_iter().flatten().flatten();
+    let children = entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()));
+    let processes = read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+    let own = processes.lines().filter_map(of_process);
+    own.chain(children.map(|it| anonymous_bytes(&it.path()))).fold(0, u64::saturating_add)
 }
 
 /// The id of one of its processes.
@@ -83,6 +98,17 @@ fn pressure(text: &str) -> Option<Pressure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_without_the_controller_is_summed_from_processes() {
+        let root = tempfile::tempdir().expect("a directory");
+        let child = root.path().join("child");
+        std::fs::create_dir(&child).expect("a child");
+        assert_eq!(held_bytes(root.path()), 0);
+        std::fs::write(child.join("cgroup.procs"), std::process::id().to_string()).expect("a file");
+        let _resident = std::hint::black_box(vec![1_u8; 8 << 20]);
+        assert!(held_bytes(root.path()) >= 4 << 20);
+    }
 
     #[test]
     fn the_working_set_is_without_cold_files() {

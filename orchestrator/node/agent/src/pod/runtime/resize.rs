@@ -55,10 +55,10 @@ fn write(Group { path, owner, size }: &Group) -> Result<(), String> {
         ("memory.max", or_max(size.memory_max_bytes.map(|bytes| bytes.to_string()))),
     ];
     for (file, value) in files {
-        // The group of a container that has just ended is gone.
+        // The group of a container that has just ended is gone. A native machine may lack the controller.
         if let Some(value) = value
             && let Err(error) = fs::write(path.join(file), &value)
-            && path.exists()
+            && path.join(file).exists()
         {
             return Err(format!(
                 "the kernel does not take {value:?} as {file} of {owner}: {error}"

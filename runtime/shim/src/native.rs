@@ -1,0 +1,28 @@
+//! Restrictions on native machines, which share their kernel with a host (see `podium_init::native`).
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+/// A writable view of `/proc/sys`, for the sysctls of a pod's own namespaces.
+pub(crate) const SYSCTLS: &str = "/native/proc/sys";
+
+/// The `oom_score_adj` of PID 1, on native machines only. It is read once, before the shim enters any container.
+static MACHINE_OOM_SCORE: LazyLock<Option<i32>> =
+    LazyLock::new(|| fs::read_to_string("/native/proc/1/oom_score_adj").ok()?.trim().parse().ok());
+
+pub(crate) fn is_native() -> bool {
+    MACHINE_OOM_SCORE.is_some()
+}
+
+/// Keeps pods from outranking the host's processes when the host runs out of memory.
+pub(crate) fn clamp_oom_score(adjustment: i32) -> i32 {
+    MACHINE_OOM_SCORE.map_or(adjustment, |floor| adjustment.max(floor))
+}
+
+/// The directories of `/proc/sys` that have host-wide parameters.
+pub(crate) fn global_sysctls() -> Vec<PathBuf> {
+    let all = Path::new("/proc/sys");
+    let Ok(entries) = fs::read_dir(all) else { return vec![all.to_owned()] };
+    entries.flatten().map(|entry| entry.path()).filter(|path| !path.ends_with("net")).collect()
+}
