@@ -17,6 +17,8 @@ pub enum Accelerator {
     Kvm,
     /// QEMU's own translator.
     Tcg,
+    /// No virtualization: the [native provider](crate::native).
+    Native,
 }
 
 /// A kernel under working KVM needs well under a second to miss its root; a broken one hangs.
@@ -45,6 +47,7 @@ impl Accelerator {
         match self {
             Self::Kvm => &["-accel", "kvm", "-cpu", "host"],
             Self::Tcg => &["-accel", "tcg,thread=single", "-cpu", EMULATED],
+            Self::Native => &[],
         }
     }
 
@@ -52,7 +55,7 @@ impl Accelerator {
     #[must_use]
     pub fn processor(self) -> Option<String> {
         match self {
-            Self::Kvm => {
+            Self::Kvm | Self::Native => {
                 let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").ok()?;
                 let model = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
                 Some(model.split_once(':')?.1.trim().to_owned())
@@ -66,7 +69,7 @@ impl Accelerator {
     #[must_use]
     pub fn patience(self) -> u32 {
         match self {
-            Self::Kvm => 1,
+            Self::Kvm | Self::Native => 1,
             Self::Tcg => 10,
         }
     }
@@ -77,7 +80,7 @@ impl Accelerator {
     #[must_use]
     pub fn timings_factor(self) -> u32 {
         match self {
-            Self::Kvm => 1,
+            Self::Kvm | Self::Native => 1,
             Self::Tcg => 5,
         }
     }

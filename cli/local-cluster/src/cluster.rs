@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -21,10 +22,12 @@ use crate::links::{Links, machine_name};
 use crate::registry::{self, Registry};
 use crate::topology::Wiring;
 use crate::vm::{Vm, VmOptions};
+use crate::{Provider, native};
 
 pub mod api;
 mod initial_voters;
 pub mod port_forward;
+mod provider;
 
 pub use api::{Login, kubeconfig, kubeconfig_for};
 pub use podium_switch::{HOST_ADDRESS, Outbound, OutsidePort, is_metadata};
@@ -52,6 +55,10 @@ pub struct ClusterOptions {
     pub layout: Layout,
     /// What the machines boot.
     pub image: PathBuf,
+    /// How the machines run.
+    pub provider: Provider,
+    /// The machine config's `timings.factor`; by default the accelerator's.
+    pub timings_factor: Option<u32>,
     /// How many machines.
     pub machines: u16,
     /// How many of them form the cluster; the others join it. Three, or all if there are fewer, if left out.
@@ -123,6 +130,8 @@ impl ClusterOptions {
         Self {
             layout,
             image,
+            provider: Provider::Qemu,
+            timings_factor: None,
             machines: 1,
             expect: None,
             join_only: Vec::new(),
@@ -168,6 +177,7 @@ impl ClusterOptions {
 
 /// What machines are put on: made by [`Cluster::prepare`], or kept in a snapshot.
 pub(crate) struct Base {
+    pub(crate) native: Option<Arc<native::Host>>,
     pub(crate) image: OsImage,
     pub(crate) credentials: Credentials,
     pub(crate) accelerator: (Accelerator, String),
@@ -184,6 +194,8 @@ pub struct Cluster {
     accelerator: Accelerator,
     accelerator_reason: String,
     vms: Vec<Vm>,
+    native: Option<Arc<native::Host>>,
+    is_capturing: bool,
     addresses: Vec<Ipv4Addr>,
     api_addresses: Vec<SocketAddr>,
     /// Leads to whichever machine answers.
@@ -197,7 +209,7 @@ pub struct Cluster {
     registry: Option<Registry>,
     authority: Option<String>,
     // Last: the sockets' folder goes when nothing uses it any more.
-    _sockets: tempfile::TempDir,
+    _sockets: Option<tempfile::TempDir>,
 }
 
 impl Cluster {
@@ -213,10 +225,12 @@ impl Cluster {
         );
         options.wiring.check(options.machines)?;
         let image = OsImage::open(&options.image)?;
+        let native = provider::prepare(options, &image)?;
         let credentials = Credentials::open_or_create(&options.layout.cluster())?;
-        let accelerator = match options.accelerator {
-            Some(accelerator) => (accelerator, "as asked".to_owned()),
-            None => Accelerator::detect(&image.kernel()),
+        let accelerator = match (&native, options.accelerator) {
+            (Some(host), _) => (Accelerator::Native, format!("native, on Linux {}", host.kernel)),
+            (None, Some(accelerator)) => (accelerator, "as asked".to_owned()),
+            (None, None) => Accelerator::detect(&image.kernel()),
         };
         let mut registry = options
             .registry
@@ -225,21 +239,38 @@ impl Cluster {
         for file in &options.application.image_archives {
             registry.as_mut().context("images need a registry")?.push_archive(file)?;
         }
-        let configs =
-            write_machine_configs(options, &credentials, accelerator.0, registry.as_ref())?;
-        Self::assemble(options, Base { image, credentials, accelerator, registry, configs })
+        let overlay = native.as_ref().and_then(|host| host.network.fallback_overlay);
+        let configs = write_machine_configs(
+            options,
+            &credentials,
+            accelerator.0,
+            registry.as_ref(),
+            overlay,
+        )?;
+        Self::assemble(options, Base { native, image, credentials, accelerator, registry, configs })
     }
 
     /// Makes disks that are missing and starts the network.
     pub(crate) fn assemble(options: &ClusterOptions, base: Base) -> anyhow::Result<Self> {
-        let Base { image, credentials, accelerator, registry, configs } = base;
+        let Base { native, image, credentials, accelerator, registry, configs } = base;
         let (accelerator, accelerator_reason) = accelerator;
-        let sockets = tempfile::Builder::new().prefix("podium-").tempdir_in("/tmp")?;
-        let vms = make_machines(options, &image, accelerator, configs, sockets.path())?;
+        // Native machines keep their sockets in their own directories.
+        let sockets = native
+            .is_none()
+            .then(|| tempfile::Builder::new().prefix("podium-").tempdir_in("/tmp"))
+            .transpose()?;
+        let socket_directory = sockets.as_ref().map_or(Path::new(""), tempfile::TempDir::path);
+        let mut vms = make_machines(options, &image, accelerator, configs, socket_directory)?;
+        if let Some(host) = &native {
+            vms.iter_mut().try_for_each(|vm| vm.run_natively(host))?;
+        }
         let seed = options.seed.map_or_else(random_seed, Ok)?;
         let switch = start_switch(options, &vms, registry.as_ref(), seed)?;
         let addresses: Vec<_> =
             (0..options.machines).map(|it| options.wiring.address(it)).collect();
+        if let Some(host) = &native {
+            host.network.start_relay(vms.iter().zip(&addresses).map(|(vm, it)| vm.port(*it)))?;
+        }
         let apis: Vec<_> = addresses.iter().map(|it| SocketAddrV4::new(*it, API_PORT)).collect();
         let api_addresses =
             apis.iter().map(|api| switch.forward(0, *api)).collect::<Result<Vec<_>, _>>()?;
@@ -250,6 +281,8 @@ impl Cluster {
             accelerator,
             accelerator_reason,
             vms,
+            native,
+            is_capturing: false,
             addresses,
             api_addresses,
             api_front,
@@ -403,6 +436,7 @@ impl Cluster {
     /// # Errors
     /// The switch has stopped.
     pub fn set_time(&mut self, offset_milliseconds: Option<i64>) -> anyhow::Result<()> {
+        self.require_qemu("clock faults")?;
         self.switch.set_time(offset_milliseconds)?;
         for vm in &mut self.vms {
             vm.set_time(offset_milliseconds.unwrap_or_default());
@@ -483,11 +517,14 @@ fn write_machine_configs(
     credentials: &Credentials,
     accelerator: Accelerator,
     registry: Option<&Registry>,
+    overlay: Option<&str>,
 ) -> anyhow::Result<Vec<PathBuf>> {
     let mut config = credentials.machine_config(options.layout.name(), options.expected())?;
     config.registries = registry.map(Registry::mirrors).unwrap_or_default();
     config.machine.clone_from(&options.machine);
-    config.timings = Some(document::Timings { factor: Some(accelerator.timings_factor()) });
+    let factor = options.timings_factor.unwrap_or(accelerator.timings_factor());
+    config.timings = Some(document::Timings { factor: Some(factor) });
+    config.cluster.overlay = overlay.map(str::to_owned);
     config.cluster.manifests = options.application.text()?;
     config.cluster.peers.extend(options.wiring.peers(options.machines));
     (options.adjust)(&mut config);

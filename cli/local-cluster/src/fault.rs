@@ -49,6 +49,11 @@ impl Cluster {
     /// There is no such machine, or it is not in the state that the fault is about.
     pub fn inject(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
+            Fault::Clock(..) | Fault::Skew(..) => self.require_qemu("clock faults")?,
+            Fault::SlowDisk(..) | Fault::StrangeCard(..) => self.require_qemu("hardware faults")?,
+            _ => {}
+        }
+        match fault {
             Fault::Link(change) => self.change_links(change),
             Fault::Pause(index) => self.existing(*index)?.pause(),
             Fault::Resume(index) => self.existing(*index)?.resume(),
@@ -84,7 +89,7 @@ impl Cluster {
         for (from, to, condition) in self.links_mut().apply(change)? {
             self.set_link(from, to, condition)?;
         }
-        Ok(())
+        self.update_bridge()
     }
 
     /// The switch's port of one end.

@@ -1,7 +1,8 @@
 //! The local cluster provisioner behind `podium up` and the end-to-end tests.
 //!
 //! [`Cluster`] owns everything it starts (the switch, the registry, one QEMU per machine) and stops all of it when it is
-//! dropped or its process dies. QEMU needs no root, bridge or KVM: [`accelerator`] detects what works.
+//! dropped or its process dies. QEMU needs no root, bridge or KVM: [`accelerator`] detects what works. The [`native`]
+//! provider runs machines in namespaces instead, and needs root.
 //!
 //! Invariant: every host port that a local cluster opens is on 127.0.0.1.
 
@@ -14,7 +15,9 @@ pub mod disk;
 pub mod fault;
 pub mod layout;
 pub mod links;
+pub mod native;
 pub mod process;
+mod provider;
 pub mod qmp;
 pub mod registry;
 pub mod snapshot;
@@ -25,4 +28,5 @@ pub mod write_log;
 
 pub use cluster::{Cluster, ClusterOptions};
 pub use podium_switch::Capture;
+pub use provider::Provider;
 pub use snapshot::Snapshot;

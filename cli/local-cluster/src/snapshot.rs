@@ -124,6 +124,7 @@ impl Snapshot {
     /// The cluster has disks that cannot be saved, QEMU fails, or there is no room. Then there is no folder, and the machines go
     /// on.
     pub fn save(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<Self> {
+        cluster.require_qemu("snapshots")?;
         ensure!(!folder.exists(), "{} exists already", folder.display());
         let parent = folder.parent().context("a snapshot's folder has a name")?;
         std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
@@ -259,6 +260,7 @@ impl Snapshot {
             if own.exists() { own } else { layout.machine_config() }
         };
         let base = Base {
+            native: None,
             image: OsImage::open(&options.image)?,
             credentials: Credentials::open(&layout.cluster())?,
             accelerator: (needs.accelerator, "as the snapshot".to_owned()),

@@ -1,4 +1,4 @@
-//! One virtual machine.
+//! One machine of a local cluster: a QEMU process, or a [native](crate::native) machine behind the same interface.
 
 mod hardware;
 mod hardware_faults;
@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
@@ -20,6 +21,7 @@ use crate::accelerator::Accelerator;
 use crate::boot::{Firmware, OsImage};
 use crate::disk::{copy_sparse, flip_bits};
 use crate::links::machine_name;
+use crate::native;
 use crate::process::Child;
 use crate::qmp::Qmp;
 use crate::write_cache::{self, Chance, Lost};
@@ -88,6 +90,8 @@ pub struct Vm {
     folder: PathBuf,
     sockets: PathBuf,
     running: Option<Running>,
+    /// Replaces QEMU.
+    native: Option<native::Machine>,
     boots: u32,
     time_offset_milliseconds: i64,
     product_name: Option<&'static str>,
@@ -121,6 +125,7 @@ impl Vm {
             folder,
             sockets,
             running: None,
+            native: None,
             boots: 0,
             time_offset_milliseconds: 0,
             product_name: None,
@@ -129,6 +134,13 @@ impl Vm {
             vm.blank_disk().with_context(|| format!("make {}", vm.disk().display()))?;
         }
         Ok(vm)
+    }
+
+    pub(crate) fn run_natively(&mut self, host: &Arc<native::Host>) -> anyhow::Result<()> {
+        let machine = native::Machine::new(Arc::clone(host), self.options.index, &self.folder)?;
+        self.sockets = machine.socket_directory();
+        self.native = Some(machine);
+        Ok(())
     }
 
     /// What it is made of.
@@ -266,6 +278,11 @@ impl Vm {
         if self.console().exists() {
             std::fs::rename(self.console(), self.folder.join("console.previous.log"))?;
         }
+        let console = self.console();
+        if let Some(native) = &mut self.native {
+            self.boots += 1;
+            return native.power_on(&self.options, &console);
+        }
         if self.options.volatile_cache {
             copy_sparse(&self.disk(), &self.durable())?;
             std::fs::File::create(self.write_log())?;
@@ -310,6 +327,9 @@ impl Vm {
     /// # Errors
     /// QEMU cannot be killed.
     pub fn cut_power(&mut self) -> anyhow::Result<()> {
+        if let Some(native) = &mut self.native {
+            return native.cut_power();
+        }
         match self.running.take() {
             Some(mut running) => Ok(running.process.kill()?),
             None => Ok(()),
@@ -354,6 +374,9 @@ impl Vm {
     /// # Errors
     /// QEMU does not answer.
     pub fn shut_down(&mut self, limit: Duration) -> anyhow::Result<bool> {
+        if let Some(native) = &self.native {
+            return native.shut_down(limit);
+        }
         let Some(running) = &mut self.running else { return Ok(true) };
         running.qmp.command("system_powerdown", json!({}))?;
         if running.process.wait_for(limit)?.is_none() {
@@ -368,6 +391,9 @@ impl Vm {
     /// # Errors
     /// QEMU cannot be waited for.
     pub fn wait_off(&mut self, limit: Duration) -> anyhow::Result<bool> {
+        if let Some(native) = &self.native {
+            return Ok(native.wait_off(limit));
+        }
         let Some(running) = &mut self.running else { return Ok(true) };
         if running.process.wait_for(limit)?.is_none() {
             return Ok(false);
@@ -378,6 +404,9 @@ impl Vm {
 
     /// Stops QEMU itself in whatever it is doing, or lets it go on.
     pub fn halt(&self, is_halted: bool) -> anyhow::Result<()> {
+        if let Some(native) = &self.native {
+            return native.set_paused(is_halted);
+        }
         let Some(running) = &self.running else { bail!("{} is off", self.name()) };
         Ok(running.process.signal(if is_halted { Signal::STOP } else { Signal::CONT })?)
     }
@@ -387,6 +416,9 @@ impl Vm {
     /// # Errors
     /// The machine is off, or QEMU does not answer.
     pub fn pause(&mut self) -> anyhow::Result<()> {
+        if let Some(native) = &self.native {
+            return native.set_paused(true);
+        }
         self.qmp("stop", true)
     }
 
@@ -395,12 +427,18 @@ impl Vm {
     /// # Errors
     /// The machine is off, or QEMU does not answer.
     pub fn resume(&mut self) -> anyhow::Result<()> {
+        if let Some(native) = &self.native {
+            return native.set_paused(false);
+        }
         self.qmp("cont", false)
     }
 
     /// Whether it is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
+        if let Some(native) = &self.native {
+            return native.is_paused();
+        }
         self.running.as_ref().is_some_and(|running| running.paused)
     }
 
@@ -432,6 +470,9 @@ impl Vm {
     /// Whether the machine's process lives.
     #[must_use]
     pub fn is_on(&mut self) -> bool {
+        if let Some(native) = &self.native {
+            return native.is_on();
+        }
         let Some(running) = &mut self.running else { return false };
         !matches!(running.process.wait_for(Duration::ZERO), Ok(Some(_)))
     }
@@ -447,13 +488,19 @@ impl Vm {
     /// # Errors
     /// It is off, or QEMU does not answer.
     pub fn resets(&mut self) -> anyhow::Result<Vec<SystemTime>> {
+        if let Some(native) = &self.native {
+            return Ok(native.reboots());
+        }
         let name = self.name();
         self.running.as_mut().with_context(|| format!("{name} is off"))?.qmp.resets()
     }
 
-    /// The id of QEMU's process, if it is on.
+    /// The id of QEMU's process or of a native machine's `init`, if it is on.
     #[must_use]
     pub fn process_id(&self) -> Option<u32> {
+        if let Some(native) = &self.native {
+            return native.process_id();
+        }
         self.running.as_ref().map(|running| running.process.id())
     }
 

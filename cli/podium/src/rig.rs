@@ -27,7 +27,7 @@ pub(crate) const DEFAULT: &str = "demo";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Rig: boot a cluster in QEMU and wait until it is ready.
+    /// Rig: start a local cluster and wait until it is ready.
     Up(Box<up::Options>),
     /// Rig: shut a cluster down; its disks stay.
     Down(up::Down),

@@ -103,6 +103,7 @@ pub(crate) fn run(dir: &Path, beginning: &Beginning) -> anyhow::Result<()> {
         // Nobody may be left to hear it; the log has it then.
         let _ = starter.send(&Event::Failed(format!("{error:#}")));
     }
+    drop(folder);
     let _ = std::fs::remove_file(&link);
     ended
 }
@@ -141,6 +142,9 @@ impl Supervisor {
         }
         let supervisor = Self { rig, listener, stop, started, booted };
         supervisor.say(starter, on)?;
+        for limitation in supervisor.rig.cluster.limitations() {
+            supervisor.say(starter, format!("warning: {limitation}"))?;
+        }
         Ok(supervisor)
     }
 

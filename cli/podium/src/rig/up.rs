@@ -1,6 +1,7 @@
 //! `podium up` and `podium down`, and what `up` shares with `snapshot load`.
 
 use std::ffi::OsString;
+use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,12 +11,12 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use podium_image::bundle::Bundle;
 use podium_init::config::document::Machine;
-use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::cluster::Application;
 use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::topology::{Subnet, Wiring};
+use podium_local_cluster::{ClusterOptions, Provider, native};
 use serde_json::json;
 
 use crate::cluster::load::Archives;
@@ -36,13 +37,17 @@ const SUPERVISOR_LIMIT: Duration = Duration::from_secs(30);
 pub(crate) struct Options {
     #[command(flatten)]
     pub(crate) name: Name,
+    /// How to run the machines: `qemu` (virtual machines) or `native` (namespaces on the host's kernel; needs root). Defaults to
+    /// the provider of an existing cluster, otherwise `qemu`.
+    #[arg(long)]
+    provider: Option<Provider>,
     /// How many machines.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes: u16,
-    /// Memory of each machine, in MiB.
+    /// Memory of each machine, in MiB. Native machines share the host's memory.
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(128..))]
     pub(crate) memory: u32,
-    /// Virtual processors of each machine.
+    /// Virtual processors of each machine. Native machines share the host's CPUs.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) cpus: u32,
     /// Size of each machine's sparse disk, such as 100G; existing disks grow to it. 64G for a new cluster if left out.
@@ -131,6 +136,7 @@ impl Options {
             ..Machine::default()
         });
         let options = ClusterOptions {
+            provider: self.provider.unwrap_or_else(|| Provider::of(&layout)),
             outbound,
             outside,
             machine,
@@ -184,6 +190,7 @@ impl Options {
         for (name, subnets) in [("--subnet", &self.subnets), ("--nat", &self.nat)] {
             words.extend(subnets.iter().flat_map(|it| [name.into(), it.to_string().into()]));
         }
+        words.extend(self.provider.map(|it| format!("--provider={it}").into()));
         words.extend(self.ipv6.then(|| "--ipv6".into()));
         words.extend(self.no_registry.then(|| "--no-registry".into()));
         words.extend(self.network.arguments());
@@ -235,6 +242,7 @@ pub(crate) fn start(
     if Connection::open(&layout.cluster())?.is_some() {
         bail!("cluster {} is up already; `podium down` ends it", layout.name());
     }
+    remove_stale_socket(layout);
     let mut connection = start_supervisor(dir, layout, words)?;
     let started = Instant::now();
     connection.send(&Request::Follow)?;
@@ -295,15 +303,28 @@ pub(crate) fn down(dir: &Path, Down { name, force, delete }: &Down) -> anyhow::R
         }
         // The supervisor removes the link last. Until then it holds the ports, and `podium up` would find it running.
         let link = control::link(&layout.cluster());
-        let exited = || Ok((!link.exists()).then_some(()));
+        let exited = || Ok((!link.is_symlink()).then_some(()));
         progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), exited)?
             .with_context(|| format!("the supervisor of cluster {name} has not exited"))?;
     }
+    remove_stale_socket(&layout);
+    native::clean_up(&layout)?;
     let mut words = format!("cluster {name} {}", if was_up { "is down" } else { "was not up" });
     if *delete {
         words += &remove(&layout)?;
     }
     output::tell(&json!({"cluster": name, "wasUp": was_up, "deleted": delete}), words)
+}
+
+/// Removes the control socket of a supervisor that was killed, with its temporary directory.
+fn remove_stale_socket(layout: &Layout) {
+    let link = control::link(&layout.cluster());
+    let Ok(socket) = std::fs::read_link(&link) else { return };
+    if socket.metadata().is_ok_and(|it| it.file_type().is_socket()) {
+        let _ = std::fs::remove_file(&socket);
+        let _ = socket.parent().map(std::fs::remove_dir);
+    }
+    let _ = std::fs::remove_file(link);
 }
 
 /// Deletes all that there is of a rig; gives lines that say so.

@@ -122,11 +122,13 @@ impl RigState {
         let id = self.next_capture;
         self.next_capture += 1;
         self.captures.insert(id, self.cluster.switch().capture(ports)?);
+        self.cluster.set_capturing(true)?;
         Ok(Event::Capturing { id })
     }
 
     fn end_capture(&mut self, id: u64, out: &Path) -> anyhow::Result<Event> {
         let capture = self.captures.remove(&id).context("there is no such capture")?;
+        self.cluster.set_capturing(!self.captures.is_empty())?;
         let context = || out.display().to_string();
         let mut file = std::io::BufWriter::new(std::fs::File::create(out).with_context(context)?);
         capture.write_pcap(&mut file).and_then(|()| file.flush()).with_context(context)?;

@@ -1,0 +1,101 @@
+//! Host checks, and the resources that the machines of one native cluster share.
+
+use anyhow::{Context as _, ensure};
+use rustix::thread::{CapabilitySet, capabilities};
+
+use super::cgroup::Hierarchy;
+use super::network::Network;
+use super::reject;
+use super::rootfs::Rootfs;
+use crate::ClusterOptions;
+use crate::boot::{Firmware, OsImage};
+
+/// The shim mounts image layers with the overlayfs option `lowerdir+`.
+const KERNEL_MIN: (u32, u32) = (6, 8);
+
+#[derive(Debug)]
+pub(crate) struct Host {
+    pub(super) cgroups: Hierarchy,
+    pub(super) rootfs: Rootfs,
+    pub(crate) network: Network,
+    /// One sentence for each feature that is missing.
+    pub(crate) limitations: Vec<String>,
+    pub(crate) kernel: String,
+}
+
+impl Host {
+    pub(crate) fn prepare(options: &ClusterOptions, image: &OsImage) -> anyhow::Result<Self> {
+        reject(options.firmware == Firmware::Uefi, "UEFI boot (--uefi)")?;
+        reject(!options.extra_disks.is_empty(), "extra disks")?;
+        reject(options.volatile_cache, "volatile disk caches")?;
+        reject(options.panic_store, "kernel panic records")?;
+        let held = capabilities(None)?.effective;
+        let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN | CapabilitySet::MKNOD;
+        ensure!(
+            rustix::process::geteuid().is_root() && held.contains(needed),
+            "the native provider needs root with CAP_SYS_ADMIN, CAP_NET_ADMIN and CAP_MKNOD; use sudo or --provider qemu"
+        );
+        let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
+        check_kernel(&kernel)?;
+        let cgroups = Hierarchy::find()?;
+        cgroups.remove_orphans()?;
+        let network = Network::create()
+            .context("create the machines' network (the kernel needs bridge, veth and tun)")?;
+        ensure!(
+            network.fallback_overlay.is_none() || !options.wiring.subnets.iter().any(|it| it.nat),
+            "--nat needs WireGuard, which the host's kernel lacks; use --provider qemu"
+        );
+        let can_resize = held.contains(CapabilitySet::SYS_RESOURCE);
+        let limitations =
+            limitations(&cgroups.controllers()?, network.fallback_overlay, can_resize);
+        let rootfs = Rootfs::unpack(image, &options.layout.cache().join("native"))?;
+        Ok(Self { cgroups, rootfs, network, limitations, kernel })
+    }
+}
+
+fn check_kernel(release: &str) -> anyhow::Result<()> {
+    let mut numbers =
+        release.split(|it: char| !it.is_ascii_digit()).map_while(|it| it.parse().ok());
+    let (major, minor) = KERNEL_MIN;
+    ensure!(
+        numbers.next().zip(numbers.next()) >= Some(KERNEL_MIN),
+        "the native provider needs Linux {major}.{minor} or later, and the host runs {release}; use --provider qemu"
+    );
+    Ok(())
+}
+
+fn limitations(controllers: &str, fallback_overlay: Option<&str>, can_resize: bool) -> Vec<String> {
+    let is_missing = |name: &&str| !controllers.split_whitespace().any(|it| it == *name);
+    let missing =
+        ["cpu", "memory", "pids"].into_iter().filter(is_missing).collect::<Vec<_>>().join(", ");
+    let all = [
+        (!missing.is_empty()).then(|| format!("the host has no cgroup v2 controller for {missing}: these pod limits are not enforced")),
+        fallback_overlay.map(|it| format!("the host has no WireGuard: the overlay is {it}, without encryption")),
+        (!can_resize).then(|| "the host withholds CAP_SYS_RESOURCE: local volumes cannot be expanded, and their file systems are rounded down to 16 MiB, 256 MiB or 2 GiB".to_owned()),
+        Some("replicated volumes (RAID), OS upgrades and cluster snapshots need --provider qemu".to_owned()),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_versions_compare_numerically() {
+        for release in ["6.8.0-41-generic", "6.12+deb13", "7.0"] {
+            assert!(check_kernel(release).is_ok(), "{release}");
+        }
+        for release in ["6.7.12", "5.15.0", "6", ""] {
+            assert!(check_kernel(release).is_err(), "{release}");
+        }
+    }
+
+    #[test]
+    fn limitations_name_only_what_is_missing() {
+        assert_eq!(limitations("cpuset cpu io memory pids\n", None, true).len(), 1);
+        let all = limitations("cpuset memory\n", Some("vxlan"), false);
+        assert!(all[0].contains("for cpu, pids:"), "{all:?}");
+        assert!(all[1].contains("is vxlan") && all[2].contains("CAP_SYS_RESOURCE"), "{all:?}");
+    }
+}
