@@ -47,9 +47,9 @@ const DROPPED: [CapabilitySet; 10] = [
 const NO_DEVICES: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 const DATA: MountFlags = NO_DEVICES.union(MountFlags::NOEXEC);
 
-/// The kernel lets a pod with a user namespace mount procfs and sysfs only if the machine has a mount of each with nothing
-/// masked. Those are `/native/proc` and `/native/sys`.
-const MOUNTS: [(&str, &str, MountFlags, &CStr); 10] = [
+/// The kernel lets a pod with a user namespace mount procfs and sysfs only if the machine has a writable mount of each with
+/// nothing masked. Those are `/native/proc` and `/native/covered/sys`, to which no path leads.
+const MOUNTS: [(&str, &str, MountFlags, &CStr); 11] = [
     ("tmpfs", native::DIRECTORY, DATA, c"mode=0700"),
     ("tmpfs", "/dev", MountFlags::NOSUID, c"mode=0755,size=4m"),
     ("devpts", "/dev/pts", MountFlags::NOSUID, c"gid=5,mode=0620,ptmxmode=0666"),
@@ -58,7 +58,8 @@ const MOUNTS: [(&str, &str, MountFlags, &CStr); 10] = [
     ("tmpfs", "/run", NO_DEVICES, c"mode=0755,size=20%"),
     ("tmpfs", "/tmp", NO_DEVICES, c"mode=1777,size=20%"),
     ("sysfs", "/sys", DATA, c""),
-    ("sysfs", "/native/sys", DATA, c""),
+    ("sysfs", "/native/covered/sys", DATA, c""),
+    ("tmpfs", "/native/covered", DATA, c""),
     // Hides the mount point of pstore, whose records `init` would move to STATE.
     ("tmpfs", "/sys/fs", DATA, c"mode=0755"),
 ];
@@ -145,7 +146,7 @@ impl Sandbox<'_> {
         for path in MASKED.into_iter().filter(|it| Path::new(it).exists()) {
             mount("tmpfs", path, "tmpfs", DATA | MountFlags::RDONLY, c"mode=0755")?;
         }
-        [c"/sys", c"/sys/fs", c"/native/sys"].into_iter().try_for_each(make_read_only)?;
+        [c"/sys", c"/sys/fs"].into_iter().try_for_each(make_read_only)?;
         for (path, mode, major, minor) in DEVICES {
             mknodat(CWD, path, FileType::CharacterDevice, Mode::empty(), makedev(major, minor))?;
             rustix::fs::chmod(path, Mode::from_raw_mode(mode))?;
