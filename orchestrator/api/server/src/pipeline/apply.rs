@@ -11,7 +11,7 @@ use super::update::Wanted;
 use super::{
     Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode, managed, scale,
 };
-use crate::auth::User;
+use crate::authentication::User;
 use crate::patch::{self, Author, Saying};
 use crate::status::Status;
 
@@ -72,7 +72,7 @@ impl Pipeline {
                 applied.map_err(|conflicts| Status::apply_conflict(&conflicts))?;
             Ok(Wanted { object, warnings: warnings.clone(), managers: Some(managers) })
         };
-        self.change(user, target, options, &wanted).await
+        self.change(user, target, options, &wanted, &|_| None).await
     }
 
     async fn apply_as_new(
