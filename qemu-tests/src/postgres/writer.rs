@@ -52,6 +52,8 @@ impl Writer {
     /// `ways`: to the port of each machine.
     pub(super) fn start(ways: Vec<SocketAddr>) -> Self {
         let ledger = Shared::default();
+        // Row numbers must not collide with those of an earlier run on the same disks.
+        ledger.lock().numbers = jiff::Timestamp::now().as_microsecond().unsigned_abs();
         ledger.lock().lines.resize_with(ways.len(), Line::default);
         for (machine, way) in (0..).zip(ways.clone()) {
             let ledger = ledger.clone();

@@ -15,8 +15,10 @@ mod isolation;
 mod node_replacement;
 mod operations;
 mod operators;
+mod releases;
 mod replicated_volumes;
 mod rolling_upgrade;
+mod service_probe;
 mod traffic;
 mod tutorials;
 mod upgrade_power_loss;
@@ -38,6 +40,8 @@ enum Command {
     BootAssessment(boot_assessment::Arguments),
     /// Run the extended suites in turn for a given time.
     Campaign(campaign::Arguments),
+    /// Capture a compatibility fixture from a release.
+    CaptureFixture(releases::capture::Options),
     /// Compatibility with kubectl, Helm and client libraries.
     Clients(clients::Arguments),
     /// The dashboard in Chromium.
@@ -58,6 +62,8 @@ enum Command {
     Operations(Filter),
     /// Operators built with kopf and kube-rs during failures.
     Operators,
+    /// Upgrades from the release built from an earlier commit.
+    ReleaseUpgrade(releases::Options),
     /// Replicated volume lifecycle, stress and benchmarks.
     ReplicatedVolumes(Filter),
     /// A rolling upgrade under API and Service load.
@@ -87,6 +93,7 @@ fn main() -> anyhow::Result<()> {
         Command::Bench(arguments) => bench::run(arguments),
         Command::BootAssessment(arguments) => boot_assessment::run(arguments),
         Command::Campaign(arguments) => campaign::run(arguments),
+        Command::CaptureFixture(options) => releases::capture::run(&options),
         Command::Clients(arguments) => clients::run(arguments),
         Command::Dashboard => dashboard::run(),
         Command::Diagnostics(arguments) => diagnostics::run(arguments),
@@ -97,6 +104,7 @@ fn main() -> anyhow::Result<()> {
         Command::NodeReplacement => node_replacement::run(),
         Command::Operations(filter) => operations::run(&filter.tests),
         Command::Operators => operators::run(),
+        Command::ReleaseUpgrade(options) => releases::run(&options),
         Command::ReplicatedVolumes(filter) => replicated_volumes::run(&filter.tests),
         Command::RollingUpgrade => rolling_upgrade::run(),
         Command::Traffic(filter) => traffic::run(&filter.tests),

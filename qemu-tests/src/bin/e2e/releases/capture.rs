@@ -1,0 +1,140 @@
+//! Capture of the fixtures in `orchestrator/testing/compatibility` from a running release. Mounting STATE needs root.
+
+mod container_image;
+mod encrypted_state;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use podium_local_cluster::disk::partition;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
+use podium_qemu_tests::versions::MACHINES;
+use serde_json::{Value, json};
+
+use super::objects::Objects;
+use super::release::{output, text};
+use super::{Release, SHUTDOWN_TIMEOUT, application};
+
+const CLUSTER: &str = "capture";
+/// Larger container layers are left out, to keep the fixtures small.
+const LAYER_KIB_MAX: u64 = 256;
+
+/// A pod that fails, and one that only pulls the tiny image, which has no executable.
+const PODS: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: failed}
+spec:
+  nodeName: n1
+  restartPolicy: Never
+  containers: [{name: main, image: busybox, command: [sh, -c, 'exit 7']}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: tiny}
+spec:
+  nodeName: n1
+  restartPolicy: Never
+  containers: [{name: main, image: 'tiny:1'}]
+";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The commit of the release that writes the fixture
+    #[arg(long, value_name = "COMMIT")]
+    from: String,
+    fixture: Fixture,
+    /// The directory for the fixture's files
+    out: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Fixture {
+    /// STATE of a new machine
+    Basic,
+    /// STATE of the preceding `basic` capture, after this release has run on it
+    Upgraded,
+    /// STATE of a new voter with volumes and a loaded image, and a backup
+    Full,
+    /// The header of an encrypted STATE, with its TPM and recovery key
+    EncryptedState,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    let release = Release::build(&options.from)?;
+    fs::create_dir_all(&options.out)?;
+    let out = options.out.canonicalize()?;
+    let mut cluster = match options.fixture {
+        Fixture::Basic => release.new_cluster(CLUSTER)?,
+        Fixture::Upgraded => release.existing_cluster(CLUSTER)?,
+        Fixture::Full => release.new_cluster("capture-full")?.with_workers(1),
+        Fixture::EncryptedState => return encrypted_state::capture(&release, &out),
+    };
+    let scratch = tempfile::tempdir()?;
+    let archive = scratch.path().join("tiny.tar");
+    fs::write(&archive, container_image::archive()?)?;
+    cluster.application.image_archives.push(archive.clone());
+
+    let rig = &mut Rig::boot(&cluster)?;
+    application::deploy_core(rig)?;
+    application::apply(rig, PODS)?;
+    let failed = "--for=jsonpath={.status.phase}=Failed";
+    rig.kubectl.run(&["wait", failed, POD_LIMIT, "pod/failed", "pod/tiny"])?;
+    let mut report = json!({"ca": rig.cluster.authority_of(0)?});
+    if release.has_backups() {
+        application::deploy_extensions(rig)?;
+        let create = ["create", "token", "robot", "--duration=876000h"];
+        report["token"] =
+            rig.until("a token", |rig| rig.kubectl.run(&create).map(Some))?.trim().into();
+        report["log"] = rig.kubectl.run(&["get", "--raw", &format!("{MACHINES}/n1/log")])?.into();
+    }
+    if options.fixture == Fixture::Full {
+        release.run_on(rig, &["load", &text(&archive)])?;
+        report["volumes"] = create_volumes(rig)?;
+        let [key, file] = ["backup.key", "cluster.backup"].map(|it| text(&out.join(it)));
+        release.run_on(rig, &["backup", "key", &key])?;
+        let saved = release.run_on(rig, &["backup", "save", &file, "--key", &key, "-o", "json"])?;
+        report["backup"] = serde_json::from_str(&saved)?;
+    }
+    report["objects"] = json!(Objects::list(rig)?.0);
+    rig.cluster.shut_down(SHUTDOWN_TIMEOUT)?;
+    fs::write(out.join("report.json.zst"), zstd::encode_all(report.to_string().as_bytes(), 19)?)?;
+    archive_state(&rig.cluster.machine(0).disk(), &out.join("state.tar.zst"))
+}
+
+fn create_volumes(rig: &mut Rig) -> anyhow::Result<Value> {
+    application::deploy_volumes(rig)?;
+    let mut volumes = json!({});
+    for (name, data) in application::VOLUMES.into_iter().zip(application::read_volumes(rig)?) {
+        let handle = rig.field("default", &format!("pvc/{name}-files-0"), ".spec.volumeName")?;
+        volumes[name] = json!({"handle": handle, "data": data});
+    }
+    Ok(volumes)
+}
+
+/// Archives `/var/lib/podium`. Layer checksums cover owners, whiteouts and extended attributes, which `debugfs rdump` would lose.
+fn archive_state(disk: &Path, archive: &Path) -> anyhow::Result<()> {
+    let mount_point = tempfile::tempdir()?;
+    let options = format!("loop,ro,offset={}", partition(disk, 2)?.start);
+    output("mount", &["-o", &options, &text(disk), &text(mount_point.path())])?;
+    let result = archive_directory(&mount_point.path().join("lib/podium"), archive);
+    output("umount", &[&text(mount_point.path())])?;
+    result
+}
+
+fn archive_directory(directory: &Path, archive: &Path) -> anyhow::Result<()> {
+    let mut excluded = Vec::new();
+    for layer in fs::read_dir(directory.join("images/layers"))? {
+        let layer = layer?;
+        let usage = output("du", &["-sk", &text(&layer.path())])?;
+        if usage.split('\t').next().unwrap_or_default().parse::<u64>()? > LAYER_KIB_MAX {
+            excluded.push(format!("--exclude=./images/layers/{}", layer.file_name().display()));
+        }
+    }
+    let (directory, archive) = (text(directory), text(archive));
+    let mut arguments =
+        vec!["--sparse", "--xattrs", "--numeric-owner", "--exclude=./images/packed/*"];
+    arguments.extend(excluded.iter().map(String::as_str));
+    arguments.extend(["-I", "zstd -15", "-cf", &archive, "-C", &directory, "."]);
+    output("tar", &arguments).map(drop)
+}

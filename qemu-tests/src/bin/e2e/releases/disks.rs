@@ -1,0 +1,34 @@
+//! Boot of the current image on the disks of a cluster that an earlier release created.
+
+use anyhow::ensure;
+use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::boot::OsImage;
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
+use podium_qemu_tests::versions::MACHINES;
+
+use super::objects::Objects;
+use super::{Release, SHUTDOWN_TIMEOUT, application};
+
+pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
+    let options = ClusterOptions { machines: 3, ..old.new_cluster("upgrade-disks")? };
+    let mut rig = Rig::boot(&options)?;
+    application::deploy_core(&mut rig)?;
+    let (ca, objects) = (rig.cluster.authority_of(0)?, Objects::list(&mut rig)?);
+    rig.cluster.shut_down(SHUTDOWN_TIMEOUT)?;
+    drop(rig);
+
+    let mut rig = Rig::boot(&ClusterOptions { image: new.image.clone(), ..options })?;
+    let version = OsImage::open(&new.image)?.version()?.to_string();
+    rig.until(&format!("all machines to report {version}"), |rig| {
+        Ok(rig.list(MACHINES)?.iter().all(|it| it["status"]["version"] == version).then_some(()))
+    })?;
+    ensure!(rig.cluster.authority_of(0)? == ca, "the cluster has a different CA");
+    application::verify_core(&mut rig)?;
+    objects.verify(&mut rig)?;
+
+    // The old objects can be updated, and newer kinds work beside them.
+    rig.kubectl.run(&["rollout", "restart", "deployment/site"])?;
+    rig.kubectl.run(&["rollout", "status", "deployment/site", POD_LIMIT])?;
+    application::deploy_extensions(&mut rig)?;
+    application::verify_ingress(&mut rig)
+}
