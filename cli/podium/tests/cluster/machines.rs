@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::certifier::Certifier;
+use podium_api::authentication::certificate_signer::Certifier;
 use podium_api::machines::{BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, Order};
 use podium_types::kinds::metrics::summary::{Depth, Summary};
 use podium_types::{OsImage, OsRefusal};

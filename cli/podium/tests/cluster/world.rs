@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_api::authentication::tokens;
 use podium_api::http::{Server, serve};
 use podium_api::pipeline::Config;
 use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::NoPodStreams;
-use podium_api::{Pipeline, bootstrap, tokens};
+use podium_api::{Pipeline, bootstrap};
 use podium_client::https::Https;
 use podium_store::{EphemeralStore, TransactionId};
 use serde_json::{Value, json};

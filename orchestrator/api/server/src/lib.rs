@@ -47,16 +47,8 @@ mod stored_objects;
 pub mod streams;
 mod versions;
 
-// Former paths.
-pub mod auth {
-    pub use crate::authentication::{
-        admin_keys as administrators, client_certificate as certificate, *,
-    };
-    pub use crate::authorization::*;
-}
-pub use authentication::{certificate_signer as certifier, tokens};
-
 pub use authentication::User;
 pub use pipeline::{Pipeline, Target};
+pub use podium_cel::expressions;
 pub use podium_types::Resource;
 pub use status::Status;

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::machines::MachineStreams;
 use podium_api::streams::{Reader, Writer};
 use podium_api::{Pipeline, Status, User, calls};

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
-use podium_api::auth::administrators::{self, Administrators};
+use podium_api::authentication::admin_keys::{self, Administrators};
 use podium_api::machines::ImageBody;
 use podium_api::seams::{Ids as _, SystemIds};
 use podium_backup::format::Records;
@@ -112,7 +112,7 @@ impl Backups {
             "the machines run different versions of Podium"
         );
         let revoked = beginning.identity.iter().any(|(key, value)| {
-            key == administrators::KEY && Administrators::read(value).is_revoked(&self.admin)
+            key == admin_keys::KEY && Administrators::read(value).is_revoked(&self.admin)
         });
         ensure!(
             !revoked,

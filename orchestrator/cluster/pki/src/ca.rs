@@ -26,7 +26,7 @@ use anyhow::{Context as _, bail};
 use futures::future::BoxFuture;
 use podium_api::rotation::Ring;
 use podium_api::seams::{Ids as _, SystemIds};
-use podium_api::{auth, changes};
+use podium_api::{authentication, changes};
 use podium_store::{Guard, Operation, StoreError, StoreHandle, Transaction, TransactionId, View};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
@@ -57,7 +57,8 @@ struct Purpose {
     name: &'static str,
 }
 
-const CLUSTER: Purpose = Purpose { key: auth::certificate::AUTHORITY, name: "podium-cluster" };
+const CLUSTER: Purpose =
+    Purpose { key: authentication::client_certificate::AUTHORITY, name: "podium-cluster" };
 /// Until the store has a leader.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -204,8 +205,8 @@ fn bundle(roots: &Roots) -> String {
 /// As the API's authorizer knows a node.
 fn subject(node: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
-    subject.push(DnType::CommonName, format!("{}{node}", auth::NODE_PREFIX));
-    subject.push(DnType::OrganizationName, auth::NODES);
+    subject.push(DnType::CommonName, format!("{}{node}", authentication::NODE_PREFIX));
+    subject.push(DnType::OrganizationName, authentication::NODES);
     subject
 }
 

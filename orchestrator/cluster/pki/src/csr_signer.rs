@@ -14,8 +14,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
-use podium_api::auth::certificate_request::{CLIENT_SIGNER, CertificateRequest};
-use podium_api::{Pipeline, User, auth, calls};
+use podium_api::authentication::certificate_request::{CLIENT_SIGNER, CertificateRequest};
+use podium_api::{Pipeline, User, authentication, calls};
 use podium_node_common::quarantine;
 use podium_store::Record;
 use podium_types::kind::resources;
@@ -178,7 +178,12 @@ fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientWish, String> {
     let text = object::str_at(object, &["spec", "request"]).unwrap_or_default();
     let request = CertificateRequest::read(text).map_err(|error| error.to_string())?;
     // People have theirs by their records, and lose them with those.
-    let reserved = [auth::MASTERS, auth::NODES, auth::INTERNAL, auth::person::PEOPLE];
+    let reserved = [
+        authentication::MASTERS,
+        authentication::NODES,
+        authentication::INTERNAL,
+        authentication::person::PEOPLE,
+    ];
     let is_reserved = |group: &String| reserved.contains(&group.as_str());
     if let Some(group) = request.organizations().iter().find(|group| is_reserved(group)) {
         return Err(format!("nobody is given the group {group} by a request"));

@@ -46,7 +46,7 @@ impl PodCertificates {
         let account_key = ObjectKey::new(resources::SERVICE_ACCOUNTS, &pod.namespace, account);
         let account_uid = self.uid_of(account_key).await?;
         let (key, request) = new_key(&source.key_type)?;
-        let mut name = podium_api::auth::identity(key.public_key_raw());
+        let mut name = podium_api::authentication::identity(key.public_key_raw());
         name.truncate(NAME_LETTERS);
         let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid});
         let object = json!({

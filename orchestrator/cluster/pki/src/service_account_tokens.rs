@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use podium_agent::{BoxFuture, PodRef, PodToken, TokenError, TokenSource, TokenWish};
+use podium_api::authentication::tokens::{self, KeyError};
 use podium_api::client::SharedClient;
-use podium_api::tokens::{self, KeyError};
 use podium_store::{StoreHandle, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
@@ -126,7 +126,7 @@ fn token_of(answer: &Value) -> Option<PodToken> {
 
 #[cfg(test)]
 mod tests {
-    use podium_api::tokens::Keys;
+    use podium_api::authentication::tokens::Keys;
     use podium_store::{EphemeralStore, Operation, Transaction};
 
     use super::*;

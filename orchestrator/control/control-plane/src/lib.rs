@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{Server, serve};
 use podium_api::seams::{Clock, SystemIds};
 use podium_api::{Pipeline, pipeline};

@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use podium_agent::{Agent, AgentConfig, AgentEnv, ProcessLauncher};
-use podium_api::auth::certificate::AdminKey;
-use podium_api::certifier::Certifier;
+use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::client::SharedClient;
 use podium_api::http::{OpenPath, Server};
 use podium_api::machines::MachineStreams;

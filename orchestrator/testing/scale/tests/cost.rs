@@ -17,7 +17,7 @@ use futures::executor::LocalPool;
 use futures::future::{BoxFuture, join_all, pending};
 use futures::task::LocalSpawnExt as _;
 use podium_api::Pipeline;
-use podium_api::auth::{Attributes, Authorizer, ClusterRules, Decision, Subject};
+use podium_api::authorization::{Attributes, Authorizer, ClusterRules, Decision, Subject};
 use podium_api::pipeline::Config;
 use podium_api::seams::{Clock, Ids};
 use podium_controllers::Settings;

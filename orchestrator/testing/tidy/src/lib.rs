@@ -23,14 +23,15 @@ pub fn project() -> PathBuf {
 pub fn files(pathspec: &str) -> anyhow::Result<Vec<PathBuf>> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-        .args([pathspec, ":!third_party"])
+        .arg(pathspec)
         .current_dir(project())
         .output()
         .context("run git ls-files")?;
     ensure!(output.status.success(), "git ls-files: {}", String::from_utf8_lossy(&output.stderr));
     let mut paths: Vec<_> =
         str::from_utf8(&output.stdout)?.split('\0').map(PathBuf::from).collect();
-    paths.retain(|path| project().join(path).is_file());
+    // Git lists nothing if an exclude pathspec is combined with a longer directory prefix.
+    paths.retain(|path| !path.starts_with("third_party") && project().join(path).is_file());
     paths.sort();
     Ok(paths)
 }

@@ -6,7 +6,7 @@
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_api::auth::certificate_request::CertificateRequest;
+use podium_api::authentication::certificate_request::CertificateRequest;
 use rcgen::SigningKey as _;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer as _, X509Certificate};

@@ -6,7 +6,7 @@
 //! who it is was proven by its identity key, on the session on which it asks. The certificate is a client's and no server's,
 //! so that a node which was taken over cannot be taken for the API.
 
-use podium_api::auth;
+use podium_api::authentication;
 use rcgen::{
     CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -45,7 +45,7 @@ fn subject(node: &str, identity: String) -> DistinguishedName {
 
 /// The attribute of a subject that tells it from others who had the name.
 pub(super) fn uid() -> DnType {
-    DnType::CustomDnType(auth::UID_ATTRIBUTE.to_vec())
+    DnType::CustomDnType(authentication::UID_ATTRIBUTE.to_vec())
 }
 
 impl Authority {
@@ -67,7 +67,7 @@ impl Authority {
         request: &[u8],
         until: OffsetDateTime,
     ) -> Result<String, CertifyError> {
-        let subject = subject(node, auth::identity(identity));
+        let subject = subject(node, authentication::identity(identity));
         self.certify_client(subject, request, until)
     }
 
@@ -108,7 +108,7 @@ impl podium_uplink::worker::NodeCertifier for Authority {
 #[cfg(test)]
 mod tests {
     use podium_api::User;
-    use podium_api::auth::certificate::AdminKey;
+    use podium_api::authentication::client_certificate::AdminKey;
     use rcgen::{IsCa, KeyPair, PublicKeyData as _, SanType};
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;
@@ -135,9 +135,12 @@ mod tests {
         let pem = authority.certify("n4", &[4], &greedy(&key)).expect("certified");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
-        let user = auth::certificate::user_of(Some(std::slice::from_ref(&der)), &AdminKey(vec![1]));
+        let user = authentication::client_certificate::user_of(
+            Some(std::slice::from_ref(&der)),
+            &AdminKey(vec![1]),
+        );
         let node = User::node("n4", None);
-        assert_eq!(user, User { uid: Some(auth::identity(&[4])), ..node });
+        assert_eq!(user, User { uid: Some(authentication::identity(&[4])), ..node });
         assert_eq!(certificate.public_key().raw, key.subject_public_key_info());
         assert!(certificate.subject_alternative_name().expect("readable").is_none());
         assert!(!certificate.is_ca());

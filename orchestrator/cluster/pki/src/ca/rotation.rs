@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use podium_api::authentication::tokens::{self, KeptKey};
 use podium_api::rotation::{Ring, Sight, Turn};
 use podium_api::seams::{Ids as _, SystemIds};
-use podium_api::tokens::{self, KeptKey};
 use podium_api::{Pipeline, User, calls, changes};
 use podium_store::{Guard, Operation, Outcome, Record, Revision, Transaction, TransactionId, View};
 use podium_types::kind::resources;

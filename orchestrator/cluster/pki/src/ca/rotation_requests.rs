@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use podium_api::Status;
-use podium_api::auth::administrators::{self, Administrators, Refusal};
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::admin_keys::{self, Administrators, Refusal};
+use podium_api::authentication::client_certificate::AdminKey;
+use podium_api::authentication::tokens::{self, KeptKey};
 use podium_api::http::{Rotation, RotationOrder};
 use podium_api::rotation::{Full, Ring, Stage};
 use podium_api::seams::{Ids as _, SystemIds};
-use podium_api::tokens::{self, KeptKey};
 use podium_store::{Guard, Operation, Outcome, StoreHandle, Transaction, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::time::print_time;
@@ -145,7 +145,7 @@ fn administrators(
 ) -> Result<Writes, Status> {
     let mut all = Administrators::of(view);
     change(&mut all).map_err(|refusal| Status::not_allowed(&refusal.to_string()))?;
-    Ok(vec![(administrators::KEY, serde_json::to_vec(&all).map_err(Status::internal)?)])
+    Ok(vec![(admin_keys::KEY, serde_json::to_vec(&all).map_err(Status::internal)?)])
 }
 
 /// A voter that reads the authority once, when it starts, and knows of no administrator but its config's.

@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use podium_api::auth::certificate::AdminKey;
-use podium_api::certifier::Certifier;
+use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{Server, serve, tls_config_on_record};
 use podium_api::pipeline::Config;
 use podium_api::seams::SystemClock;

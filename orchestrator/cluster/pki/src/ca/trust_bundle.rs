@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use podium_api::authentication::tokens::Keys;
 use podium_api::changes;
-use podium_api::tokens::Keys;
 use podium_store::{StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step, object};

@@ -1,11 +1,11 @@
 //! Certificates by which people are clients of the API.
 //!
 //! They have no end: each names the record of its person, and counts as long as that is there and their root is trusted
-//! ([`podium_api::auth::person`]).
+//! ([`podium_api::authentication::person`]).
 
 use podium_api::Status;
-use podium_api::auth::person::PEOPLE;
-use podium_api::certifier::Certifier;
+use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::person::PEOPLE;
 use rcgen::{DistinguishedName, DnType};
 
 use super::node_certificate::{CertifyError, uid};
@@ -35,7 +35,7 @@ impl Certifier for Authority {
 #[cfg(test)]
 mod tests {
     use podium_api::User;
-    use podium_api::auth::certificate::{AdminKey, user_of};
+    use podium_api::authentication::client_certificate::{AdminKey, user_of};
     use rcgen::{CertificateParams, KeyPair};
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;

@@ -1,5 +1,5 @@
-use podium_api::auth::certificate::{AdminKey, user_of};
-use podium_api::auth::person::PEOPLE;
+use podium_api::authentication::client_certificate::{AdminKey, user_of};
+use podium_api::authentication::person::PEOPLE;
 use podium_api::patch::Patch;
 use podium_api::pipeline::{Config, ReadOptions, WriteOptions};
 use podium_api::seams::{SystemClock, SystemIds};

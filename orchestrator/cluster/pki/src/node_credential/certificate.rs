@@ -1,6 +1,6 @@
 //! What a credential is: a certificate of the cluster's authority for this node, and its key. Pure.
 
-use podium_api::auth;
+use podium_api::authentication;
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -48,7 +48,7 @@ impl Held {
         }
         let name = certificate.subject().iter_common_name().next();
         let name = name.and_then(|name| name.as_str().ok()).unwrap_or_default();
-        if name.strip_prefix(auth::NODE_PREFIX) != Some(node) {
+        if name.strip_prefix(authentication::NODE_PREFIX) != Some(node) {
             return Err(Unfit::AnotherNode(name.to_owned()));
         }
         if certificate.verify_signature(Some(authority.public_key())).is_err() {
@@ -60,7 +60,7 @@ impl Held {
 
 /// For kubectl; the files that it names are beside it. On a worker the API's port leads to a voter.
 pub(super) fn kubeconfig(node: &str) -> String {
-    let user = format!("{}{node}", auth::NODE_PREFIX);
+    let user = format!("{}{node}", authentication::NODE_PREFIX);
     format!(
         "apiVersion: v1\nkind: Config\ncurrent-context: podium\n\
          clusters:\n- name: podium\n  cluster: {{server: \"https://127.0.0.1:6443\", certificate-authority: {AUTHORITY}}}\n\

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 
 use futures::future::BoxFuture;
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{
     Rotation as _, RotationOrder, Server, TlsParts, serve as serve_api, tls_config,
 };

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::Server;
 use podium_api::machines::MachineStreams;
 use podium_backup::wire::COPY_PORT;

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::bail;
 use podium_api::admission::pod_security::Level;
+use podium_api::authentication::tokens::ISSUER;
 use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange};
-use podium_api::tokens::ISSUER;
 use podium_dataplane::FamilyConfig;
 use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use podium_api::auth::certificate::AdminKey;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{Server, tls_config_on_record};
 use podium_leader::Leading;
 use podium_pki::ca::{Orders, Shown, Turner};

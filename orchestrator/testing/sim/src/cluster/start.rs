@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_api::{User, tokens};
+use podium_api::User;
+use podium_api::authentication::tokens;
 use podium_store::{
     Config, Encryption, Guard, Operation, Role, Store, StoreError, StoreHandle, Transaction,
     TransactionId,

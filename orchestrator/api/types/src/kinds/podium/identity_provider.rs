@@ -3,7 +3,7 @@
 //! Its spec is what an entry of `jwt` is in Kubernetes' AuthenticationConfiguration. That is a file on each server there; an object
 //! holds for all voters at once.
 //!
-//! Deliberately elsewhere: what a token is worth (`podium_api::sign_in`).
+//! Deliberately elsewhere: what a token is worth (`podium_api::authentication::oidc`).
 
 use std::collections::BTreeSet;
 

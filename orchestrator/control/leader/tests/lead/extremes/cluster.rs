@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::executor::block_on;
 use futures::future::{BoxFuture, LocalBoxFuture, pending, poll_fn, ready};
-use podium_api::auth::{Attributes, Authorizer, Decision, Subject};
+use podium_api::authorization::{Attributes, Authorizer, Decision, Subject};
 use podium_api::pipeline::{Config, DeleteOptions, ReadOptions, WriteOptions};
 use podium_api::seams::Clock;
 use podium_api::{Pipeline, Resource, Status, Target, User};
@@ -189,7 +189,7 @@ impl Cluster {
                 .map(|it| Operation::Put { key: it.key.clone(), value: it.value.clone() });
             Transaction { id, guards: Vec::new(), operations: puts.collect() }
         } else {
-            podium_api::tokens::beginning(id).expect("a token signing key")
+            podium_api::authentication::tokens::beginning(id).expect("a token signing key")
         };
         block_on(store.submit(first)).expect("stored");
         let pipeline = Pipeline::new(
