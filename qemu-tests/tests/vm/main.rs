@@ -17,6 +17,7 @@ mod machine_config;
 mod maintenance_pause;
 mod mounts;
 mod multi_node;
+mod native;
 mod operations;
 mod outbound;
 mod pod_environment;

@@ -12,6 +12,7 @@ mod docs;
 mod extensions;
 mod failed_upgrades;
 mod isolation;
+mod native_bench;
 mod node_replacement;
 mod operations;
 mod operators;
@@ -56,6 +57,8 @@ enum Command {
     FailedUpgrades(failed_upgrades::Arguments),
     /// Hostile pods and malformed traffic beside normal workloads.
     Isolation,
+    /// Startup, pod start and failover times of a native cluster.
+    NativeBench(native_bench::Arguments),
     /// Replacement of machines under API load.
     NodeReplacement,
     /// Backup, joining, key rotation and certificate expiry.
@@ -101,6 +104,7 @@ fn main() -> anyhow::Result<()> {
         Command::Extensions => extensions::run(),
         Command::FailedUpgrades(arguments) => failed_upgrades::run(arguments),
         Command::Isolation => isolation::run(),
+        Command::NativeBench(arguments) => native_bench::run(arguments),
         Command::NodeReplacement => node_replacement::run(),
         Command::Operations(filter) => operations::run(&filter.tests),
         Command::Operators => operators::run(),
