@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -75,19 +76,30 @@ pub(crate) enum TpmError {
 pub(crate) struct Sealed(Vec<u8>);
 
 /// The TPM, opened.
-pub(crate) struct Tpm(File);
+pub(crate) struct Tpm {
+    device: File,
+    /// The file with the public key that signs images.
+    signer: PathBuf,
+    /// The file with the signed PCR policy of the running image.
+    signature: PathBuf,
+}
 
 impl Tpm {
+    pub(crate) fn new(device: File, signer: PathBuf, signature: PathBuf) -> Self {
+        Self { device, signer, signature }
+    }
+
     pub(crate) fn open() -> Result<Self, TpmError> {
         match File::options().read(true).write(true).open(DEVICE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(TpmError::Absent),
-            opened => Ok(Self(opened?)),
+            opened => Ok(Self::new(opened?, sealing::SIGNER.into(), SIGNATURE.into())),
         }
     }
 
     /// Wraps a secret for all images of this one's signer, and shows that this one gets it back.
     pub(crate) fn seal(&mut self, secret: &[u8; 32]) -> Result<Sealed, TpmError> {
-        let authorized = sha256(&[&[0; 32], &POLICY_AUTHORIZE.0.to_be_bytes(), &name(&signer()?)]);
+        let authorized =
+            sha256(&[&[0; 32], &POLICY_AUTHORIZE.0.to_be_bytes(), &name(&signer(&self.signer)?)]);
         let public = [&SEALED_DATA[..], &sized(&sha256(&[&authorized])), &NULL, &EMPTY].concat();
         let sensitive = [&EMPTY[..], &sized(secret)].concat();
         let parent = self.storage_key()?;
@@ -106,7 +118,12 @@ impl Tpm {
 
     /// From now on, and until the next boot, nothing is unsealed: whatever a config lets run may be anybody's.
     pub(crate) fn close(&mut self) -> Result<(), TpmError> {
-        let parameters = [&1u32.to_be_bytes()[..], &SHA256, &sha256(&[b"podium: STATE is open"])];
+        self.extend(&sha256(&[b"podium: STATE is open"]))
+    }
+
+    /// Extends PCR 11 with a digest.
+    pub(crate) fn extend(&mut self, digest: &[u8; 32]) -> Result<(), TpmError> {
+        let parameters = [&1u32.to_be_bytes()[..], &SHA256, digest];
         self.call(EXTEND, &[sealing::PCR], Some(PASSWORD), &parameters).map(drop)
     }
 
@@ -120,7 +137,8 @@ impl Tpm {
     /// A session which has shown that the signer vouches for what has booted.
     fn signed_session(&mut self) -> Result<u32, TpmError> {
         const POLICY: [u8; 1] = [1];
-        let (signer, signature) = (signer()?, signature().ok_or(TpmError::Unsigned)?);
+        let (signer, signature) =
+            (signer(&self.signer)?, signature(&self.signature).ok_or(TpmError::Unsigned)?);
         let parameters = [&EMPTY[..], &sized(&signer), &OWNER.to_be_bytes()];
         let key = handle(&self.call(LOAD_EXTERNAL, &[], None, &parameters)?)?;
         let parameters = [&sized(&[0; 16])[..], &EMPTY, &POLICY, &NULL, &SHA256];
@@ -160,9 +178,9 @@ impl Tpm {
         let command = [&tag.to_be_bytes()[..], &length.to_be_bytes(), &code.to_be_bytes(), &body];
         let mut code = 0;
         for _ in 0..3 {
-            self.0.write_all(&command.concat())?;
+            self.device.write_all(&command.concat())?;
             let mut answer = vec![0; 4096];
-            let length = self.0.read(&mut answer)?;
+            let length = self.device.read(&mut answer)?;
             code = handle(answer.get(6..length).unwrap_or_default())?;
             match code {
                 0 => return Ok(answer.get(10..length).unwrap_or_default().to_vec()),
@@ -175,13 +193,13 @@ impl Tpm {
 }
 
 /// The key that has signed this image, as `TPMT_PUBLIC`.
-fn signer() -> Result<Vec<u8>, TpmError> {
-    let modulus = fs::read(sealing::SIGNER).map_err(|_| TpmError::Unsigned)?;
+fn signer(file: &Path) -> Result<Vec<u8>, TpmError> {
+    let modulus = fs::read(file).map_err(|_| TpmError::Unsigned)?;
     Ok([&SIGNING_KEY[..], &sized(&modulus)].concat())
 }
 
 /// Its signature of the policy that this image fulfils.
-fn signature() -> Option<Vec<u8>> {
+fn signature(file: &Path) -> Option<Vec<u8>> {
     #[derive(Deserialize)]
     struct Banks {
         sha256: Vec<Signed>,
@@ -190,7 +208,7 @@ fn signature() -> Option<Vec<u8>> {
     struct Signed {
         sig: String,
     }
-    let banks: Banks = serde_saphyr::from_str(&fs::read_to_string(SIGNATURE).ok()?).ok()?;
+    let banks: Banks = serde_saphyr::from_str(&fs::read_to_string(file).ok()?).ok()?;
     STANDARD.decode(&banks.sha256.first()?.sig).ok()
 }
 

@@ -17,6 +17,9 @@ use super::scan;
 use crate::devices::tpm::{Sealed, Tpm, TpmError};
 use crate::modules::{ModuleList, ModuleLoader};
 
+#[cfg(test)]
+mod tests;
+
 const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
 const HEAD_BYTES: usize = 512;
 /// Where the file system begins.
@@ -124,15 +127,17 @@ pub(crate) fn open(
     secret: &Secret,
     modules: &mut ModuleLoader,
 ) -> Result<PathBuf, VaultError> {
-    // XTS takes two keys.
-    let key = os_image::hex(&[secret.derive("data"), secret.derive("tweak")].concat());
-    let table =
-        format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display());
     let sectors =
         ((scan::bytes_of(device) / SECTOR).saturating_sub(OFFSET_SECTORS) / 8).saturating_mul(8);
-    let target = Target { kind: "crypt".to_owned(), sectors, text: table };
+    let target = Target { kind: "crypt".to_owned(), sectors, text: crypt_table(device, secret) };
     let mapped = control(modules)?.create("state", &target).map_err(VaultError::Map)?;
     Ok(format!("/dev/dm-{}", rustix::fs::minor(mapped)).into())
+}
+
+fn crypt_table(device: &Path, secret: &Secret) -> String {
+    // XTS takes two keys.
+    let key = os_image::hex(&[secret.derive("data"), secret.derive("tweak")].concat());
+    format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display())
 }
 
 fn control(modules: &mut ModuleLoader) -> Result<DeviceMapper, VaultError> {

@@ -83,7 +83,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let mut report = json!({"ca": rig.cluster.authority_of(0)?});
     if release.has_backups() {
         application::deploy_extensions(rig)?;
-        let create = ["create", "token", "robot", "--duration=876000h"];
+        let create = ["create", "token", "robot"];
         report["token"] =
             rig.until("a token", |rig| rig.kubectl.run(&create).map(Some))?.trim().into();
         report["log"] = rig.kubectl.run(&["get", "--raw", &format!("{MACHINES}/n1/log")])?.into();
@@ -115,7 +115,8 @@ fn create_volumes(rig: &mut Rig) -> anyhow::Result<Value> {
 /// Archives `/var/lib/podium`. Layer checksums cover owners, whiteouts and extended attributes, which `debugfs rdump` would lose.
 fn archive_state(disk: &Path, archive: &Path) -> anyhow::Result<()> {
     let mount_point = tempfile::tempdir()?;
-    let options = format!("loop,ro,offset={}", partition(disk, 2)?.start);
+    // A machine that QEMU boots directly has no EFI system partition.
+    let options = format!("loop,ro,offset={}", partition(disk, 1)?.start);
     output("mount", &["-o", &options, &text(disk), &text(mount_point.path())])?;
     let result = archive_directory(&mount_point.path().join("lib/podium"), archive);
     output("umount", &[&text(mount_point.path())])?;

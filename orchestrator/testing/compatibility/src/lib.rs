@@ -1,0 +1,96 @@
+//! Test fixtures written by earlier releases. README.md describes them, and how to capture more.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use podium_store::disk::os::OsDisk;
+use podium_store::{Alone, Config, Encryption, MemberId, Store, TokioRuntime};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// Fixtures with a plaintext store.
+const PLAINTEXT: &[&str] = &["c244e5a/basic", "fd8940a/upgraded"];
+/// Fixtures with an encrypted store, volumes, a loaded image and a backup.
+const FULL: &[&str] = &["fd8940a/full"];
+
+/// A writable copy of `/var/lib/podium` of the machine `n1`. All methods panic on failure.
+pub struct Fixture {
+    pub name: &'static str,
+    /// The responses of the release's API and CLI just before the machine shut down.
+    pub report: Value,
+    state: TempDir,
+}
+
+impl Fixture {
+    pub fn all() -> impl Iterator<Item = Self> {
+        PLAINTEXT.iter().chain(FULL).copied().map(Self::unpack)
+    }
+
+    pub fn full() -> impl Iterator<Item = Self> {
+        FULL.iter().copied().map(Self::unpack)
+    }
+
+    pub fn is_full(&self) -> bool {
+        FULL.contains(&self.name)
+    }
+
+    /// The path of a file beside the STATE archive.
+    pub fn file(&self, name: &str) -> PathBuf {
+        directory(self.name).join(name)
+    }
+
+    /// A path in the copy of `/var/lib/podium`.
+    pub fn path(&self, relative: &str) -> PathBuf {
+        self.state.path().join(relative)
+    }
+
+    /// The objects that the release listed, with their URL paths.
+    pub fn objects(&self) -> impl Iterator<Item = (&String, &Value)> {
+        self.report["objects"].as_object().expect("the report has objects").iter()
+    }
+
+    /// The pods on `n1`.
+    pub fn pods(&self) -> impl Iterator<Item = &Value> {
+        let pods = self.objects().filter(|(path, _)| path.contains("/pods/"));
+        pods.map(|(_, pod)| pod).filter(|pod| pod["spec"]["nodeName"] == "n1")
+    }
+
+    /// Opens the store, of which `n1` is the only voter.
+    pub async fn store(&self) -> Store<TokioRuntime> {
+        let member = fs::read_to_string(self.path("identity/member")).expect("read the member ID");
+        let member = MemberId(u64::from_str_radix(member.trim(), 16).expect("a hexadecimal ID"));
+        let encryption = Encryption { random: Encryption::system_random, begins_seconds: None };
+        let config = Config { encryption: Some(encryption), ..Config::new(member) };
+        let disk = OsDisk::open(self.path("raft")).expect("open the store's directory");
+        Store::open(config, Arc::new(disk), Arc::new(Alone)).await.expect("the store opens")
+    }
+
+    fn unpack(name: &'static str) -> Self {
+        println!("fixture {name}: if this fails, fix the reader; users have such data on disk");
+        let state = tempfile::tempdir().expect("a temporary directory");
+        let mut tar = Command::new("tar");
+        tar.args(["--xattrs", "--xattrs-include=*", "--numeric-owner", "--touch", "-xf"]);
+        tar.arg(directory(name).join("state.tar.zst")).arg("-C").arg(state.path());
+        assert!(tar.status().expect("run tar").success(), "cannot unpack {name}; this needs root");
+        let report = File::open(directory(name).join("report.json.zst")).and_then(zstd::decode_all);
+        let report = serde_json::from_slice(&report.expect("read the report")).expect("JSON");
+        Self { name, report, state }
+    }
+}
+
+/// Asserts that an object equals the reported one. If it was written again before the shutdown, only its identity must match.
+pub fn assert_same_object(found: &Value, reported: &Value) {
+    let version = |it: &Value| it["metadata"]["resourceVersion"].as_str()?.parse::<u64>().ok();
+    assert_eq!(found["metadata"]["uid"], reported["metadata"]["uid"], "{found} is not {reported}");
+    if version(found) <= version(reported) {
+        for (field, value) in reported.as_object().expect("an object") {
+            assert_eq!(&found[field], value, "{field} of {}", reported["metadata"]["name"]);
+        }
+    }
+}
+
+fn directory(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name)
+}

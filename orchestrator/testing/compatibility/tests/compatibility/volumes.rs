@@ -1,0 +1,68 @@
+//! The backing files of local and replicated volumes.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use podium_compatibility::Fixture;
+use podium_disks::{Disks, Layout, Order};
+
+use crate::string;
+
+/// The fixture's volumes, and a data disk for new ones, so that the host's free space does not matter.
+pub(crate) struct Volumes {
+    pub(crate) disks: Disks,
+    data_disk: PathBuf,
+}
+
+impl Volumes {
+    pub(crate) fn open(fixture: &Fixture) -> Self {
+        let [state, others, templates, run, file] =
+            ["volumes", "mnt", "templates", "run", "data.ext4"].map(|it| fixture.path(it));
+        let data_disk = others.join("data");
+        let execute = |command: &mut Command| assert!(command.status().expect("spawn").success());
+        execute(Command::new("/sbin/mkfs.ext4").arg("-qb4096").arg(&file).arg("256M"));
+        execute(
+            Command::new("mount").args(["-o", "loop,X-mount.mkdir"]).arg(&file).arg(&data_disk),
+        );
+        let layout = Layout { state, others, given: vec!["data".to_owned()], templates, run };
+        Self { disks: Disks::new(layout), data_disk }
+    }
+
+    /// Mounts a volume and reads the file that the pod wrote.
+    pub(crate) fn read_data(&self, name: &str) -> String {
+        let directory = self.disks.mount(name, &[]).expect("the volume mounts");
+        let data = std::fs::read_to_string(directory.join("data"));
+        self.disks.close(name).expect("the volume unmounts");
+        data.expect("read the pod's file").trim().to_owned()
+    }
+}
+
+impl Drop for Volumes {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.data_disk).status();
+    }
+}
+
+#[test]
+fn local_volume_has_pod_data() {
+    for fixture in Fixture::full() {
+        let reported = &fixture.report["volumes"]["local"];
+        assert_eq!(
+            Volumes::open(&fixture).read_data(string(&reported["handle"])),
+            string(&reported["data"])
+        );
+    }
+}
+
+/// Reads through a clone, because the host's kernel may lack md. `make upgrade-test` assembles old replicas into an array.
+#[test]
+fn volume_replica_has_pod_data() {
+    for fixture in Fixture::full() {
+        let (volumes, reported) =
+            (Volumes::open(&fixture), &fixture.report["volumes"]["replicated"]);
+        let order =
+            Order { name: "clone", source: string(&reported["handle"]), ..Order::default() };
+        volumes.disks.make(&order).expect("the replica is cloned");
+        assert_eq!(volumes.read_data("clone"), string(&reported["data"]));
+    }
+}
