@@ -4,7 +4,7 @@
 //! also when that was dropped: it has no less than before. The other way round nothing leads, so a dropped key makes nobody a user.
 
 use anyhow::Context as _;
-use podium_api::auth;
+use podium_api::authentication;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -67,7 +67,7 @@ impl Root {
 
     /// SHA-256 of its certificate, as `openssl x509 -fingerprint -sha256` has it.
     pub(super) fn fingerprint(&self) -> anyhow::Result<String> {
-        Ok(auth::identity(&self.der()?))
+        Ok(authentication::identity(&self.der()?))
     }
 
     /// What is shown behind a certificate that it has signed.

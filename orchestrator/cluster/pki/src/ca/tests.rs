@@ -66,7 +66,7 @@ fn client(roots_pem: &str, login: Option<(&str, &KeyPair)>) -> Client {
 
 fn administrator(roots_pem: &str, key: &KeyPair) -> Client {
     let mut parameters = CertificateParams::default();
-    parameters.distinguished_name.push(DnType::OrganizationName, auth::MASTERS);
+    parameters.distinguished_name.push(DnType::OrganizationName, authentication::MASTERS);
     client(roots_pem, Some((&parameters.self_signed(key).expect("signed").pem(), key)))
 }
 

@@ -101,7 +101,11 @@ async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
     assert!(left > CLIENT_LIFE - time::Duration::HOUR && left <= CLIENT_LIFE, "{left}");
     // As the API's servers look at it.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = auth::certificate::ClientVerifier::new(authority, AdminKey(vec![1]), provider);
+    let verifier = authentication::client_certificate::ClientVerifier::new(
+        authority,
+        AdminKey(vec![1]),
+        provider,
+    );
     let now = rustls::pki_types::UnixTime::now();
     let verifier = verifier.expect("a verifier");
     rustls::server::danger::ClientCertVerifier::verify_client_cert(&*verifier, &der, &[], now)
@@ -111,21 +115,29 @@ async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
 #[tokio::test]
 async fn nobody_becomes_a_node_or_an_administrator_by_a_request() {
     let usages = ["client auth"];
-    let masters = request_of("jane", auth::MASTERS);
+    let masters = request_of("jane", authentication::MASTERS);
     let refused = Cluster::new().await.request(CLIENT_SIGNER, &masters, &usages).await;
     assert_eq!(refused.expect_err("it is not even taken").code, 403);
     for (signer, group, why) in [
-        (CLIENT_SIGNER, auth::NODES, "nobody is given the group system:nodes by a request"),
-        (CLIENT_SIGNER, auth::INTERNAL, "nobody is given the group podium:internal by a request"),
+        (
+            CLIENT_SIGNER,
+            authentication::NODES,
+            "nobody is given the group system:nodes by a request",
+        ),
+        (
+            CLIENT_SIGNER,
+            authentication::INTERNAL,
+            "nobody is given the group podium:internal by a request",
+        ),
         (CLIENT_SIGNER, PEOPLE, "nobody is given the group podium:people by a request"),
         (
             NODE_SIGNERS[0],
-            auth::NODES,
+            authentication::NODES,
             "nodes of Podium have their certificates by their identity keys",
         ),
         (
             NODE_SIGNERS[1],
-            auth::NODES,
+            authentication::NODES,
             "nodes of Podium have their certificates by their identity keys",
         ),
     ] {
