@@ -1,0 +1,90 @@
+//! Ranges of addresses: what follows from the config, and from the node's place in the cluster.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::bail;
+use podium_api::admission::pod_security::Level;
+use podium_api::authentication::tokens::ISSUER;
+use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange};
+use podium_dataplane::FamilyConfig;
+use podium_init::config::{MachineConfig, PodSecurity};
+use podium_link::Cidr;
+use podium_types::kinds::podium::pod_network::NODE_PREFIX;
+
+/// The cluster's DNS is the tenth address of services.
+const DNS_OFFSET: u32 = 10;
+
+/// Addresses that follow from the config, and from the node's place in the cluster.
+#[derive(Clone, Copy)]
+pub(super) struct Ranges {
+    pub(super) node_pods: Cidr,
+    /// What the pod network is at least: the store says whether it is more.
+    pub(super) cluster_pods: Cidr,
+    pub(super) services: Cidr,
+    /// The node's own address among its pods.
+    pub(super) node: Ipv4Addr,
+    pub(super) kubernetes: Ipv4Addr,
+    pub(super) dns: Ipv4Addr,
+}
+
+impl Ranges {
+    pub(super) fn new(config: &MachineConfig, node_pods: Cidr) -> anyhow::Result<Self> {
+        let services = config.cluster.service_cidr.network();
+        let (pods_first, services_first) = (
+            first(node_pods, "the node's pod addresses")?,
+            first(services, "cluster.serviceCIDR")?,
+        );
+        Ok(Self {
+            node_pods,
+            cluster_pods: around(config.cluster.pod_cidr, node_pods),
+            services,
+            node: Ipv4Addr::from(pods_first.saturating_add(1)),
+            kubernetes: Ipv4Addr::from(services_first.saturating_add(1)),
+            dns: Ipv4Addr::from(services_first.saturating_add(DNS_OFFSET)),
+        })
+    }
+
+    /// What the data path is made for at first.
+    pub(super) fn ipv4(self) -> FamilyConfig {
+        let Self { node_pods, cluster_pods, services, dns, .. } = self;
+        FamilyConfig { node_pods, cluster_pods, services, dns: Some(dns.into()) }
+    }
+}
+
+/// The smallest network that holds the config's and the node's part. A node that has got its part from a larger one knows so much.
+fn around(first: Cidr, part: Cidr) -> Cidr {
+    let lengths = (0..=first.prefix_length).rev();
+    let mut larger = lengths.map(|length| Cidr::new(first.address, length).network());
+    larger.find(|network| network.contains(part.address)).unwrap_or(first)
+}
+
+fn first(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
+    match cidr.address {
+        IpAddr::V4(address) => Ok(u32::from(address)),
+        IpAddr::V6(_) => bail!("{what}: {cidr} is not IPv4"),
+    }
+}
+
+/// What the API hands out of the config's ranges, how many objects it takes, and what pods may ask for.
+pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<PipelineConfig> {
+    let (pods, services) =
+        (config.cluster.pod_cidr.network(), config.cluster.service_cidr.network());
+    let services_first = first(services, "cluster.serviceCIDR")?;
+    let pods_first = first(pods, "cluster.podCIDR")?;
+    Ok(PipelineConfig {
+        service_cidr: ApiCidr::new(Ipv4Addr::from(services_first), services.prefix_length),
+        reserved: vec![Ipv4Addr::from(services_first.saturating_add(DNS_OFFSET))],
+        pods: Some(PodRange {
+            cidr: ApiCidr::new(Ipv4Addr::from(pods_first), pods.prefix_length),
+            node_prefix: NODE_PREFIX.max(pods.prefix_length),
+        }),
+        store_bytes: config.cluster.store_mib.map(|mib| u64::from(mib) << 20),
+        pod_security: match config.cluster.pod_security {
+            None | Some(PodSecurity::Privileged) => Level::Privileged,
+            Some(PodSecurity::Baseline) => Level::Baseline,
+            Some(PodSecurity::Restricted) => Level::Restricted,
+        },
+        issuer: config.cluster.issuer.clone().unwrap_or_else(|| ISSUER.to_owned()),
+        ..PipelineConfig::default()
+    })
+}
