@@ -90,7 +90,10 @@ async fn put(store: &dyn StoreHandle, key: &str, value: Vec<u8>) {
 
 impl Voter {
     async fn start() -> Self {
-        let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+        Self::start_on(Arc::new(EphemeralStore::default())).await
+    }
+
+    async fn start_on(store: Arc<dyn StoreHandle>) -> Self {
         let authority = Arc::new(Authority::obtain(&*store).await.expect("an authority"));
         tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
         crate::service_account_tokens::prepare(Arc::clone(&store)).await;
@@ -333,4 +336,26 @@ async fn no_key_is_replaced_while_a_voter_would_not_follow() {
     }
     let (code, answer) = voter.ask(&voter.admin, &format!("POST {ROTATION}/authority")).await;
     assert!(code == 422 && answer.to_string().contains("the voter n2"), "{answer}");
+}
+
+#[tokio::test]
+async fn store_of_earlier_release_is_served_with_its_ca_and_token_keys() {
+    use podium_api::tokens::{KEY, Keys};
+    use podium_compatibility::{Fixture, assert_same_object};
+
+    for fixture in Fixture::all() {
+        let store = Arc::new(fixture.store().await);
+        let voter = Voter::start_on(store.clone()).await;
+        assert_eq!(fixture.report["ca"], voter.authority.pem());
+        for (path, reported) in fixture.objects().filter(|it| it.0.contains("/default/")) {
+            assert_same_object(&voter.ask(&voter.admin, &format!("GET {path}")).await.1, reported);
+        }
+        // The token has expired, so only its signature and claims are checked.
+        if let Some(token) = fixture.report["token"].as_str() {
+            let view = store.local();
+            let keys = Keys::read(&view.get(KEY).expect("token keys").value).expect("valid keys");
+            let claims = keys.open(token).expect("a valid signature");
+            assert_eq!(claims.bound.serviceaccount.name, "robot");
+        }
+    }
 }
