@@ -14,7 +14,8 @@ use crate::deb::{self, Tree};
 use crate::fetch::{self, FetchError};
 use crate::initramfs::{self, Contents, Effort};
 use crate::lock::{Lock, Role};
-use crate::release::{os_release, podium_release};
+use crate::newc::{self, Node};
+use crate::release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
 use crate::{Variant, disk, modules, template, uki};
 
@@ -100,7 +101,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let built_in = modules::built_in(only(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
     let wanted = modules::list(variant.hardware, &variant.modules, &built_in);
     let modules = modules::select(kernel_tree, &wanted, variant.hardware)?;
-    let tree = initramfs::tree(&Contents {
+    let mut tree = initramfs::tree(&Contents {
         init: &program(options, "init")?,
         node: &program(options, "node")?,
         shim: &program(options, "shim")?,
@@ -109,15 +110,18 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         certificates: &certificates(&certificate_package)?,
         boot_manager,
         os_release: &os_release,
-        podium_release: &podium_release(version, uname, built),
         more: &own_files(options, boot_manager, &enrolment)?,
     });
+    let build = build_id(&[stub, kernel, command_line.as_bytes(), &newc::write(&tree)]);
+    let release = podium_release(version, build, uname, built);
+    tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
     let initramfs = initramfs::pack(&tree, Effort::Great).context("compressing the initramfs")?;
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
     let uki = uki::assemble(&uki::Parts {
         stub,
         manifest: &Manifest {
             version,
+            build: Some(build),
             architecture: ARCHITECTURE.to_owned(),
             config: config::LEVEL,
             store: STORE_LEVEL,

@@ -10,7 +10,7 @@ use podium_init::os_image::{Manifest, OsVersion, sections};
 
 use crate::initramfs::{self, Effort};
 use crate::newc::{self, Node, Tree};
-use crate::release::{built, os_release, podium_release};
+use crate::release::{build_id, built, os_release, podium_release};
 use crate::secure_boot::Signer;
 use crate::uki::{self, Parts};
 
@@ -49,8 +49,6 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     let uname = text(".uname")?;
     let built = built(text(".osrel")?).context("the image does not say when it was built")?;
     let os_release = os_release(change.version, built);
-    let release = podium_release(change.version, uname, built);
-    let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
     let file = |(path, text): (&str, &String)| {
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
     };
@@ -63,15 +61,19 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
         initramfs.iter_mut().skip(4).take(512).for_each(|byte| *byte = !*byte);
     }
     initramfs.resize(initramfs.len().next_multiple_of(4), 0);
-    initramfs.extend(newc::write(&files.map(file).into()));
     let command_line = format!("{} {}", text(".cmdline")?, change.command_line);
+    let kernel = section(".linux")?;
+    let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs]);
+    let release = podium_release(change.version, build, uname, built);
+    let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
+    initramfs.extend(newc::write(&files.map(file).into()));
     uki::assemble(&Parts {
         stub,
-        manifest: &Manifest { version: change.version, ..known },
+        manifest: &Manifest { version: change.version, build: Some(build), ..known },
         command_line: command_line.trim_end(),
         os_release: &os_release,
         uname,
-        kernel: section(".linux")?,
+        kernel,
         initramfs: &initramfs,
         signer: change.signer.as_ref(),
     })
@@ -133,6 +135,20 @@ mod tests {
         let said = Manifest::read(&derived).expect("an image").contents;
         let digest = <sha2::Sha256 as sha2::Digest>::digest(initramfs);
         assert_eq!(said.get(".initrd"), Some(&digest.into()));
+    }
+
+    #[test]
+    fn build_id_follows_the_contents_and_is_known_to_the_booted_image() {
+        let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
+        let build = |initramfs: &[u8]| {
+            let uki = derive(&image(&stub, initramfs), &stub, &Change::default()).expect("derived");
+            let build = Manifest::read(&uki).expect("an image").build.expect("a build ID");
+            let files = String::from_utf8_lossy(section(&uki, ".initrd").expect("a section"));
+            assert!(files.contains(&format!("\nbuild={build}\n")));
+            build
+        };
+        assert_eq!(build(b"one module"), build(b"one module"));
+        assert_ne!(build(b"one module"), build(b"two modules"));
     }
 
     #[test]

@@ -40,8 +40,6 @@ pub struct Contents<'a> {
     pub boot_manager: &'a [u8],
     /// Text of os-release(5).
     pub os_release: &'a str,
-    /// Text of `/etc/podium-release`.
-    pub podium_release: &'a str,
     /// More files, by their paths; their folders are made.
     pub more: &'a BTreeMap<String, Vec<u8>>,
 }
@@ -72,7 +70,7 @@ pub enum Effort {
     Great,
 }
 
-/// The tree, before it is packed.
+/// The tree, without `/etc/podium-release`: that file contains a hash of all the others.
 pub fn tree(contents: &Contents<'_>) -> Tree {
     let mut tree = Tree::new();
     for folder in FOLDERS {
@@ -109,7 +107,6 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     file("lib/podium/loader.efi", contents.boot_manager);
     file("etc/ssl/certs/ca-certificates.crt", contents.certificates);
     file("etc/os-release", contents.os_release.as_bytes());
-    file("etc/podium-release", contents.podium_release.as_bytes());
     file("etc/hosts", b"127.0.0.1 localhost\n::1 localhost\n");
     file("etc/nsswitch.conf", b"hosts: files dns\n");
     file("etc/passwd", b"root:x:0:0:root:/root:/\n");
@@ -152,7 +149,6 @@ mod tests {
             certificates: b"c",
             boot_manager: b"b",
             os_release: "",
-            podium_release: "",
             more: &BTreeMap::new(),
         });
         let executables: Vec<&str> = tree

@@ -1,6 +1,7 @@
 //! The texts by which an image calls itself, inside and outside of its initramfs.
 
-use podium_init::os_image::OsVersion;
+use podium_init::os_image::{BuildId, OsVersion};
+use sha2::{Digest as _, Sha256};
 
 /// Text of os-release(5). The boot manager reads it, too: it takes the newest `IMAGE_VERSION`. `built`: seconds since 1970.
 pub fn os_release(version: OsVersion, built: u64) -> String {
@@ -11,8 +12,18 @@ pub fn os_release(version: OsVersion, built: u64) -> String {
 }
 
 /// Text of `/etc/podium-release`, which PID 1 reads. `uname`: the kernel's release.
-pub fn podium_release(version: OsVersion, uname: &str, built: u64) -> String {
-    format!("version={version}\nkernel={uname}\nbuilt={built}\n")
+pub fn podium_release(version: OsVersion, build: BuildId, uname: &str, built: u64) -> String {
+    format!("version={version}\nkernel={uname}\nbuilt={built}\nbuild={build}\n")
+}
+
+/// The build ID of an image that consists of these parts.
+pub fn build_id(parts: &[&[u8]]) -> BuildId {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    BuildId(hash.finalize().iter().take(8).fold(0, |id, byte| (id << 8) | u64::from(*byte)))
 }
 
 /// When an image was built, by its os-release.

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use podium_init::os_image::OsVersion;
+use podium_init::os_image::{OsImageId, OsVersion};
 use podium_init::protocol::{OtherSlot, SlotsStatus, StateStatus};
 use podium_init::recorder::{self, FOLDER};
 use podium_init::slots::{self, Partition, Slot, Tries};
@@ -22,7 +22,7 @@ const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to
 /// The slots, and what is to become of the version that runs.
 #[derive(Debug, Default)]
 pub(crate) struct Boots {
-    running: OsVersion,
+    running: OsImageId,
     status: SlotsStatus,
     /// While it is not decided whether the version stays.
     trial: Option<Trial>,
@@ -45,7 +45,7 @@ impl Boots {
         factor: u32,
         modules: &mut ModuleLoader,
     ) -> Result<String, String> {
-        self.running = version.parse().unwrap_or_default();
+        self.running = OsImageId::running(version.parse().unwrap_or_default());
         // Where there are no slots, nothing is on trial.
         self.status = SlotsStatus { blessed: true, ..SlotsStatus::default() };
         if !firmware::is_uefi() {
@@ -54,14 +54,16 @@ impl Boots {
         }
         let partitions = partitions(state);
         match find(&partitions, self.running) {
-            Ok(Some((path, mut partition))) => {
+            Ok(Some((path, mut partition, running))) => {
+                self.running = running;
                 let settled = slots::settle(partition.slots(), self.running);
                 let renamed = partition.rename(&settled.renames).map_err(|error| chain(&error));
                 let slots = partition.slots().to_vec();
                 self.status.partition = Some(path);
                 self.status.other = other(&slots, self.running, settled.failed);
-                if let Some(OtherSlot { version, failed: Some(failed) }) = &mut self.status.other
-                    && let Some(why) = recorder::failure(Path::new(FOLDER), &version.to_string())
+                if let Some(OtherSlot { failed: Some(failed), .. }) = &mut self.status.other
+                    && let Some((image, _)) = settled.failed
+                    && let Some(why) = recorder::failure(Path::new(FOLDER), image)
                 {
                     failed.push_str(&format!("; {why}"));
                 }
@@ -69,7 +71,7 @@ impl Boots {
                 renamed.map(|()| self.summary())
             }
             Ok(None) => {
-                let version = self.running;
+                let version = self.running.version;
                 let from = firmware::loader_partition(modules);
                 if partitions.iter().any(|it| from.is_some() && scan::partition_id(it) == from) {
                     self.status.blessed = false;
@@ -92,14 +94,14 @@ impl Boots {
 
     /// Whether the version that runs is blessed, can be, or never will.
     fn judge(&mut self, slots: &[Slot], factor: u32) {
-        let own = slots.iter().find(|slot| slot.version == self.running);
+        let own = slots.iter().find(|slot| slot.image == self.running);
         self.status.blessed = own.is_some_and(|slot| slot.tries.is_none());
         self.trial = None;
         match own.and_then(|slot| slot.tries) {
             None => {}
             Some(Tries { done: 0, .. }) => self.status.trouble = Some(NOT_COUNTED.to_owned()),
             Some(_) => {
-                let is_good = |slot: &Slot| slot.version != self.running && slot.tries.is_none();
+                let is_good = |slot: &Slot| slot.image != self.running && slot.tries.is_none();
                 self.trial = Some(Trial::new(factor, slots.iter().any(is_good)));
             }
         }
@@ -112,11 +114,14 @@ impl Boots {
             (false, Some(trouble)) => format!("is not blessed: {trouble}"),
             (false, None) => "is on trial".to_owned(),
         };
-        let other = other.as_ref().map(|other| match &other.failed {
-            Some(failed) => format!("; {} does not run: {failed}", other.version),
-            None => format!("; {} rests", other.version),
+        let other = other.as_ref().map(|OtherSlot { version, failed }| {
+            let build = if *version == self.running.version { "another build of " } else { "" };
+            match failed {
+                Some(failed) => format!("; {build}{version} does not run: {failed}"),
+                None => format!("; {build}{version} rests"),
+            }
         });
-        format!("{} {own}{}", self.running, other.unwrap_or_default())
+        format!("{} {own}{}", self.running.version, other.unwrap_or_default())
     }
 
     pub(crate) fn status(&self) -> &SlotsStatus {
@@ -199,15 +204,16 @@ fn partitions(state: &StateStatus) -> Vec<PathBuf> {
 /// The partition that has this version. If none has, the first one that cannot be read is why.
 fn find(
     partitions: &[PathBuf],
-    running: OsVersion,
-) -> Result<Option<(PathBuf, Partition)>, String> {
+    running: OsImageId,
+) -> Result<Option<(PathBuf, Partition, OsImageId)>, String> {
     let mut trouble = None;
     for path in partitions {
         match Partition::open(path) {
-            Ok(partition) if partition.slots().iter().any(|slot| slot.version == running) => {
-                return Ok(Some((path.clone(), partition)));
+            Ok(partition) => {
+                if let Some(running) = slots::booted_from(partition.slots(), running) {
+                    return Ok(Some((path.clone(), partition, running)));
+                }
             }
-            Ok(_) => {}
             Err(error) => {
                 trouble = trouble.or(Some(format!("{}: {}", path.display(), chain(&error))));
             }
@@ -219,16 +225,16 @@ fn find(
 /// The newest slot but the one that runs.
 fn other(
     slots: &[Slot],
-    running: OsVersion,
-    failed: Option<(OsVersion, u16)>,
+    running: OsImageId,
+    failed: Option<(OsImageId, u16)>,
 ) -> Option<OtherSlot> {
-    let version = slots.iter().map(|slot| slot.version).rfind(|version| *version != running)?;
-    let failed = failed.filter(|(which, _)| *which == version).map(|(_, times)| match times {
+    let image = slots.iter().map(|slot| slot.image).rfind(|image| *image != running)?;
+    let failed = failed.filter(|(which, _)| *which == image).map(|(_, times)| match times {
         0 => "the boot manager has passed it by: its file is damaged".to_owned(),
         1 => "tried once".to_owned(),
         times => format!("tried {times} times"),
     });
-    Some(OtherSlot { version, failed })
+    Some(OtherSlot { version: image.version, failed })
 }
 
 #[cfg(test)]
@@ -237,14 +243,19 @@ mod tests {
 
     fn slots(tries: [Option<Tries>; 2]) -> Vec<Slot> {
         let versions = ["0.1.0", "0.2.0"].map(|text| text.parse().expect("a version"));
-        let slot = |(version, tries)| Slot { version, tries, bytes: 1 };
+        let slot = |(version, tries)| Slot {
+            image: OsImageId { version, build: None },
+            rebuild: false,
+            tries,
+            bytes: 1,
+        };
         versions.into_iter().zip(tries).map(slot).collect()
     }
 
     /// What is said of a machine that runs the newer of two versions.
     fn judged(tries: [Option<Tries>; 2]) -> Boots {
         let slots = slots(tries);
-        let running = "0.2.0".parse().expect("a version");
+        let running = slots.last().expect("two slots").image;
         let settled = slots::settle(&slots, running);
         let other = other(&slots, running, settled.failed);
         let status = SlotsStatus { other, ..SlotsStatus::default() };

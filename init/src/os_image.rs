@@ -16,6 +16,8 @@ pub const HEAD_BYTES: usize = 256 * 1024;
 pub const STORE_LEVEL: u32 = 3;
 /// The section with the manifest.
 pub const SECTION: &str = ".podium";
+/// The file in which an image's root file system records its version and build ID.
+pub const RELEASE_FILE: &str = "/etc/podium-release";
 /// A longer version would make names in a slot's folder take more entries with a counter than without.
 const VERSION_BYTES_MAX: usize = 10;
 
@@ -63,11 +65,58 @@ impl FromStr for OsVersion {
     }
 }
 
+/// A truncated hash of an image's contents. It distinguishes builds of one version, and is not a security check.
+///
+/// The API identifies an image by the digest of its file. A booted image cannot know that digest, so it finds its own slot by this ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BuildId(pub u64);
+
+impl BuildId {
+    /// Reads the `build=` line of a manifest or of [`RELEASE_FILE`].
+    pub fn find_in(text: &str) -> Option<Self> {
+        let digits = text.lines().find_map(|line| line.strip_prefix("build="))?;
+        u64::from_str_radix(digits, 16).ok().map(Self)
+    }
+}
+
+impl fmt::Display for BuildId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:016x}", self.0)
+    }
+}
+
+/// One build of one version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OsImageId {
+    pub version: OsVersion,
+    /// `None` for version 0.1.0, and for a slot whose manifest is unreadable.
+    pub build: Option<BuildId>,
+}
+
+impl OsImageId {
+    /// The image that this process was booted from, given its version.
+    pub fn running(version: OsVersion) -> Self {
+        let release = std::fs::read_to_string(RELEASE_FILE).unwrap_or_default();
+        Self { version, build: BuildId::find_in(&release) }
+    }
+}
+
+impl fmt::Display for OsImageId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.build {
+            Some(build) => write!(out, "{} (build {build})", self.version),
+            None => self.version.fmt(out),
+        }
+    }
+}
+
 /// What an image says of itself: its section `.podium`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
     /// Its version.
     pub version: OsVersion,
+    /// `None` in images of version 0.1.0.
+    pub build: Option<BuildId>,
     /// For which processor it is, as `amd64`.
     pub architecture: String,
     /// The newest machine config that it reads: [`crate::config::LEVEL`].
@@ -98,14 +147,19 @@ pub enum NotAnImage {
 }
 
 impl Manifest {
+    pub fn id(&self) -> OsImageId {
+        OsImageId { version: self.version, build: self.build }
+    }
+
     /// The section's text.
     pub fn to_text(&self) -> String {
-        let Self { version, architecture, config, store, drivers, contents } = self;
+        let Self { version, build, architecture, config, store, drivers, contents } = self;
         let drivers: Vec<&str> = drivers.iter().map(String::as_str).collect();
         let mut text = format!(
             "version={version}\narchitecture={architecture}\nconfig={config}\nstore={store}\ndrivers={}\n",
             drivers.join(" ")
         );
+        text.extend(build.map(|build| format!("build={build}\n")));
         for (section, digest) in contents {
             text.push_str(&format!("{section}={}\n", hex(digest)));
         }
@@ -140,6 +194,7 @@ impl Manifest {
         }
         Ok(Self {
             version: version.ok_or(NotAnImage::Field("version"))?,
+            build: BuildId::find_in(text),
             architecture: (*architecture).to_owned(),
             config: number("config")?,
             store: number("store")?,
@@ -240,12 +295,13 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<usize> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     fn manifest() -> Manifest {
         Manifest {
             version: OsVersion { major: 0, minor: 2, patch: 0 },
+            build: Some(BuildId(0xb1)),
             architecture: "amd64".to_owned(),
             config: 1,
             store: 2,
@@ -255,7 +311,7 @@ mod tests {
     }
 
     /// A file with one section and nothing else.
-    fn image(name: &[u8; 8], contents: &[u8]) -> Vec<u8> {
+    pub(crate) fn image(name: &[u8; 8], contents: &[u8]) -> Vec<u8> {
         let mut file = vec![0; 0x200];
         let mut put = |at: usize, value: &[u8]| {
             file.iter_mut().skip(at).zip(value).for_each(|(to, from)| *to = *from);

@@ -85,6 +85,10 @@ pub(crate) fn start(init: &mut Init) -> Result<String, String> {
     // The child goes on with it. So there is a place for the end even if the child never comes to anything.
     Writer::begin(root, &about(&init.release), BOOTS).map_err(|error| error.to_string())?;
     init.recorder.step(Event::Start);
+    if let Some(build) = init.release.build {
+        recorder::note_build(root, build)
+            .map_err(|error| format!("cannot record the build ID: {error}"))?;
+    }
     found.map_err(|error| format!("a panic's last words are not kept: {error}"))?;
     Ok(match &init.ended {
         Some(ended) => format!("the boot before: {ended}"),

@@ -3,6 +3,7 @@
 //! ```text
 //! /var/lib/podium/recorder/000017/    a boot
 //!     about                boot=<id> version=0.2.0 kernel=… began=<seconds since 1970>
+//!     build                the image's build ID; absent in copies and in boots of version 0.1.0
 //!     begin                its first lines: [   12.345678] text
 //!     recent.0, recent.1   the rest, in turns
 //!     end                  why it ended, if it ended in order; by PID 1
@@ -21,6 +22,7 @@ pub mod kmsg;
 mod parts;
 mod writer;
 
+use crate::os_image::{BuildId, OsImageId};
 use kmsg::Line;
 pub use writer::Writer;
 
@@ -164,13 +166,27 @@ pub fn note_found(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
     fs::write(folder.join("panic"), panic.get(from..).unwrap_or_default())
 }
 
+/// Records which build the newest boot runs.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn note_build(root: &Path, build: BuildId) -> io::Result<()> {
+    boots(root)
+        .first()
+        .map_or(Ok(()), |boot| fs::write(boot.folder.join("build"), build.to_string()))
+}
+
 /// Why a version does not run that was tried, if that is not too long ago. Its own boots tell, or else what was found after the boot that
 /// ended for it.
-pub fn failure(root: &Path, version: &str) -> Option<String> {
+pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
+    let version = image.version.to_string();
+    let build = image.build.map(|build| build.to_string()).unwrap_or_default();
     let ordered = Some(format!("upgrade to {version}"));
     boots(root).into_iter().find_map(|boot| {
         let evidence = boot.evidence();
-        if boot.about.version == version {
+        if boot.about.version == version
+            && [build.as_str(), ""].contains(&boot.text("build").as_str())
+        {
             return Some(cause(&evidence));
         }
         let was_for_it = evidence.end == ordered;

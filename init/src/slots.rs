@@ -9,6 +9,10 @@
 //!              └──── put aside, or failed: +0-3 ◄───┘ no tries left
 //! ```
 //!
+//! Two builds of one version need two file names. The one staged later is `podium2-VERSION.efi`: systemd-boot breaks a tie between equal
+//! versions by file name, so that build counts as newer. Staging first gives the running image its plain name back. A slot is therefore
+//! identified by the build ID in its manifest, and version 0.1.0, which knows only plain names, never shares a partition with `podium2-`.
+//!
 //! Here are the decisions, over what slots there are: pure. [`Partition`] carries them out. It is written by the node while that
 //! stages an image, and by PID 1 at all other times. No file system of the kernel or of a crate is used for that: whatever the order
 //! in which a disk takes writes, and wherever the power goes, one of the versions must boot.
@@ -20,7 +24,7 @@
 //! | `plan` | from a wish to the sectors to write, in their order |
 //! | `device` | [`Partition`] |
 
-use crate::os_image::OsVersion;
+use crate::os_image::{OsImageId, OsVersion};
 
 mod device;
 mod directory;
@@ -47,11 +51,36 @@ const PASSED_BY: u16 = 9;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
     /// What it is.
-    pub version: OsVersion,
+    pub image: OsImageId,
+    /// Whether it was staged beside another build of its version.
+    pub rebuild: bool,
     /// None: blessed.
     pub tries: Option<Tries>,
     /// The file's size.
     pub bytes: u32,
+}
+
+impl Slot {
+    fn stem(&self) -> Stem {
+        Stem { version: self.image.version, rebuild: self.rebuild }
+    }
+}
+
+/// A slot's file name without its boot counter. Ordered as systemd-boot orders its entries: the greatest boots first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Stem {
+    version: OsVersion,
+    rebuild: bool,
+}
+
+impl Stem {
+    fn file_name(self, tries: Option<Tries>) -> String {
+        let prefix = if self.rebuild { "podium2" } else { "podium" };
+        match tries {
+            Some(Tries { left, done }) => format!("{prefix}-{}+{left}-{done}.efi", self.version),
+            None => format!("{prefix}-{}.efi", self.version),
+        }
+    }
 }
 
 /// The counter in a slot's name.
@@ -76,7 +105,7 @@ impl Tries {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rename {
     /// Which slot.
-    pub version: OsVersion,
+    pub image: OsImageId,
     /// What its name says from now on.
     pub tries: Option<Tries>,
 }
@@ -87,7 +116,7 @@ pub struct Settled {
     /// In this order.
     pub renames: Vec<Rename>,
     /// The version that was to run, and how often it was tried; 0: the boot manager has passed it by, so its file is damaged.
-    pub failed: Option<(OsVersion, u16)>,
+    pub failed: Option<(OsImageId, u16)>,
 }
 
 /// How another version is booted.
@@ -104,30 +133,42 @@ pub struct Preference {
 #[error("there is no image of {0} in the other slot")]
 pub struct NoSlot(pub OsVersion);
 
-/// The name of a slot's file.
+/// The file name of the first image on a new partition.
 pub fn file_name(version: OsVersion, tries: Option<Tries>) -> String {
-    match tries {
-        Some(Tries { left, done }) => format!("podium-{version}+{left}-{done}.efi"),
-        None => format!("podium-{version}.efi"),
-    }
+    Stem { version, rebuild: false }.file_name(tries)
 }
 
-/// What a name says, if it is a slot's.
-fn read_name(name: &str) -> Option<(OsVersion, Option<Tries>)> {
+/// Parses a slot's file name.
+fn read_name(name: &str) -> Option<(Stem, Option<Tries>)> {
     let name = name.to_ascii_lowercase();
-    let name = name.strip_prefix("podium-")?.strip_suffix(".efi")?;
+    let (rebuild, name) = match name.strip_suffix(".efi")?.split_once('-')? {
+        ("podium", name) => (false, name),
+        ("podium2", name) => (true, name),
+        _ => return None,
+    };
     let Some((version, counter)) = name.split_once('+') else {
-        return Some((name.parse().ok()?, None));
+        return Some((Stem { version: name.parse().ok()?, rebuild }, None));
     };
     let (left, done) = counter.split_once('-').unwrap_or((counter, "0"));
     let tries = Tries { left: left.parse().ok()?, done: done.parse().ok()? };
-    Some((version.parse().ok()?, Some(tries)))
+    Some((Stem { version: version.parse().ok()?, rebuild }, Some(tries)))
 }
 
-/// The version that the boot manager starts by itself: the newest that has tries left or is blessed, or else the newest.
-pub fn chosen(slots: &[Slot]) -> Option<OsVersion> {
-    let best = slots.iter().max_by_key(|slot| (!rests(slot), slot.version));
-    best.map(|slot| slot.version)
+/// The slot that an image was booted from. An image with an unreadable manifest still boots, so such a slot matches by version alone.
+pub fn booted_from(slots: &[Slot], running: OsImageId) -> Option<OsImageId> {
+    let candidates = [running, OsImageId { build: None, ..running }];
+    candidates.into_iter().find(|image| slots.iter().any(|slot| slot.image == *image))
+}
+
+/// The image that the boot manager starts by default: the newest that has tries left or is blessed, or else the newest.
+pub fn chosen(slots: &[Slot]) -> Option<OsImageId> {
+    let best = slots.iter().max_by_key(|slot| (!rests(slot), slot.stem()));
+    best.map(|slot| slot.image)
+}
+
+/// Whether the boot manager ranks a slot above the running image.
+fn is_newer(slot: &Slot, slots: &[Slot], running: OsImageId) -> bool {
+    slots.iter().any(|own| own.image == running && slot.stem() > own.stem())
 }
 
 fn rests(slot: &Slot) -> bool {
@@ -135,24 +176,24 @@ fn rests(slot: &Slot) -> bool {
 }
 
 /// After a boot: a slot with tries left that does not run is put to rest.
-pub fn settle(slots: &[Slot], running: OsVersion) -> Settled {
+pub fn settle(slots: &[Slot], running: OsImageId) -> Settled {
     let mut settled = Settled::default();
-    let was_blessed = slots.iter().any(|slot| slot.version == running && slot.tries.is_none());
-    for slot in slots.iter().filter(|slot| slot.version != running) {
+    let was_blessed = slots.iter().any(|slot| slot.image == running && slot.tries.is_none());
+    for slot in slots.iter().filter(|slot| slot.image != running) {
         let Tries { left, done } = match slot.tries {
             Some(tries) => tries,
             // Nobody told the boot manager to start the older one.
-            None if was_blessed && slot.version > running => Tries::NEW,
+            None if was_blessed && is_newer(slot, slots, running) => Tries::NEW,
             None => continue,
         };
         let done = if left > 0 && done == 0 { PASSED_BY } else { done };
         if left > 0 {
             let tries = Some(Tries { left: 0, done });
-            settled.renames.push(Rename { version: slot.version, tries });
+            settled.renames.push(Rename { image: slot.image, tries });
         }
         if done > 0 {
             let times = if done == PASSED_BY { 0 } else { done };
-            let failed = (slot.version, times);
+            let failed = (slot.image, times);
             settled.failed = settled.failed.max(Some(failed));
         }
     }
@@ -160,29 +201,27 @@ pub fn settle(slots: &[Slot], running: OsVersion) -> Settled {
 }
 
 /// The version that runs stays. Newer ones are put to rest first, then it loses its counter.
-pub fn bless(slots: &[Slot], running: OsVersion) -> Vec<Rename> {
-    let newer = slots.iter().filter(|slot| slot.version > running && !rests(slot));
-    let aside = newer.map(|slot| Rename { version: slot.version, tries: Some(Tries::REST) });
-    let own = slots.iter().filter(|slot| slot.version == running && slot.tries.is_some());
-    aside.chain(own.map(|slot| Rename { version: slot.version, tries: None })).collect()
+pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
+    let newer = slots.iter().filter(|slot| is_newer(slot, slots, running) && !rests(slot));
+    let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(Tries::REST) });
+    let own = slots.iter().filter(|slot| slot.image == running && slot.tries.is_some());
+    aside.chain(own.map(|slot| Rename { image: slot.image, tries: None })).collect()
 }
 
 /// Has another version booted next: three times, if the boot manager would choose it by itself, and once if it is older.
 ///
 /// # Errors
 /// There is no such version beside the one that runs.
-pub fn prefer(slots: &[Slot], running: OsVersion, wanted: OsVersion) -> Result<Preference, NoSlot> {
-    if wanted == running || !slots.iter().any(|slot| slot.version == wanted) {
-        return Err(NoSlot(wanted));
-    }
+pub fn prefer(slots: &[Slot], running: OsImageId, wanted: OsVersion) -> Result<Preference, NoSlot> {
     let mut then = slots.to_vec();
-    for slot in then.iter_mut().filter(|slot| slot.version == wanted) {
-        slot.tries = Some(Tries::NEW);
-    }
-    let by_itself = chosen(&then) == Some(wanted);
+    let slot = then.iter_mut().rfind(|slot| slot.image.version == wanted && slot.image != running);
+    let slot = slot.ok_or(NoSlot(wanted))?;
+    slot.tries = Some(Tries::NEW);
+    let (image, stem) = (slot.image, slot.stem());
+    let by_itself = chosen(&then) == Some(image);
     let tries = Some(if by_itself { Tries::NEW } else { Tries::ONCE });
     Ok(Preference {
-        renames: vec![Rename { version: wanted, tries }],
-        once: (!by_itself).then(|| file_name(wanted, tries)),
+        renames: vec![Rename { image, tries }],
+        once: (!by_itself).then(|| stem.file_name(tries)),
     })
 }

@@ -67,9 +67,9 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
         )?;
     }
     let staged = Partition::open_inside(disk, start).and_then(|mut slots| {
-        slots.stage(version, &image)?;
+        let image = slots.stage(version, &image)?;
         // On trial, so that the first boot shows whether the firmware counts.
-        slots.rename(&[Rename { version, tries: Some(Tries::NEW) }])
+        slots.rename(&[Rename { image, tries: Some(Tries::NEW) }])
     });
     staged.map_err(|error| io::Error::other(chain(&error)))?;
     table::write(path, &new, sectors)

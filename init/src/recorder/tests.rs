@@ -169,7 +169,8 @@ fn why_a_version_does_not_run_is_known_for_some_boots() {
         Writer::begin(root.path(), &about, BOOTS).expect("begun");
     };
     let end = |id: &str, why: &str| note_end(root.path(), id, why).expect("noted");
-    let why = || failure(root.path(), "0.2.0");
+    let image = OsImageId { version: "0.2.0".parse().expect("a version"), build: Some(BuildId(1)) };
+    let why = || failure(root.path(), image);
     boot("a", "0.1.0");
     assert_eq!(why(), None, "it was never tried");
     end("a", "upgrade to 0.2.0");
@@ -181,10 +182,13 @@ fn why_a_version_does_not_run_is_known_for_some_boots() {
     assert_eq!(why().as_deref(), Some("panic: VFS"));
     end("c", "upgrade to 0.2.0");
     boot("d", "0.2.0");
+    note_build(root.path(), BuildId(1)).expect("noted");
     end("d", "not blessed: the API does not answer");
     boot("e", "0.1.0");
     end("e", "the power button");
-    boot("f", "0.1.0");
+    // A boot of another build of that version is not the one that failed.
+    boot("f", "0.2.0");
+    note_build(root.path(), BuildId(2)).expect("noted");
     assert_eq!(why().as_deref(), Some("not blessed: the API does not answer"));
 }
 

@@ -12,7 +12,7 @@ use super::directory::Name;
 use super::plan::{self, NoRoom, Step};
 use super::volume::{Damaged, ReadAt, SECTOR_BYTES, Volume};
 use super::{LOADER, Rename, Slot, chosen};
-use crate::os_image::OsVersion;
+use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
 /// What is copied and compared at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -31,10 +31,10 @@ pub enum SlotsError {
     NoRoom(#[from] NoRoom),
     /// There is no such image.
     #[error("the partition has no image of {0}")]
-    NoSlot(OsVersion),
+    NoSlot(OsImageId),
     /// The image that runs is not written over.
     #[error("{0} runs")]
-    Runs(OsVersion),
+    Runs(OsImageId),
     /// There is no boot manager where the firmware looks for it.
     #[error("the partition has no {LOADER}")]
     NoLoader,
@@ -94,10 +94,10 @@ impl Partition {
     ///
     /// # Errors
     /// There is no such image.
-    pub fn read(&self, version: OsVersion) -> Result<impl Read + use<>, SlotsError> {
+    pub fn read(&self, image: OsImageId) -> Result<impl Read + use<>, SlotsError> {
         let slots = self.volume.slots();
-        let slot = slots.into_iter().find(|(slot, _)| slot.version == version);
-        let (_, name) = slot.ok_or(SlotsError::NoSlot(version))?;
+        let slot = slots.into_iter().find(|(slot, _)| slot.image == image);
+        let (_, name) = slot.ok_or(SlotsError::NoSlot(image))?;
         self.reader(&name)
     }
 
@@ -105,15 +105,17 @@ impl Partition {
     ///
     /// # Errors
     /// [`SlotsError`]. Whatever the error, the version that runs is as it was.
-    pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<(), SlotsError> {
+    pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<OsImageId, SlotsError> {
         // The version that runs is blessed, so it is what the boot manager would choose.
         let kept = chosen(&self.slots);
-        if kept == Some(version) {
-            return Err(SlotsError::Runs(version));
-        }
         let bytes = image.metadata().map_err(SlotsError::Image)?.len();
+        let head = read(image, 0..bytes.min(HEAD_BYTES as u64)).map_err(SlotsError::Image)?;
+        let id = OsImageId { version, build: Manifest::read(&head).ok().and_then(|it| it.build) };
+        if kept == Some(id) {
+            return Err(SlotsError::Runs(id));
+        }
         let steps = plan::stage(&self.volume, version, kept, bytes)?;
-        self.carry_out(steps, image)
+        self.carry_out(steps, image).map(|()| id)
     }
 
     /// The same for the boot manager. Nothing is written if it is the same already.

@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn every_slot_takes_as_many_entries_with_a_counter_as_without() {
-        for name in ["podium-0.1.0.efi", "podium-0.1.0+0-0.efi", "podium-65535.0.10+3-0.efi"] {
+        for name in ["podium-0.1.0.efi", "podium-0.1.0+0-0.efi", "podium2-65535.0.10+3-0.efi"] {
             assert_eq!(compose(name, b"PODIUM~1EFI", 5, 1).len(), 3, "{name}");
         }
     }

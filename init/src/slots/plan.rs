@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use super::directory::{self, END, Entry, FREE, Name};
 use super::volume::{Folder, LINKS_PER_SECTOR, Volume, link};
-use super::{FOLDER, Rename, Tries, file_name, read_name};
-use crate::os_image::OsVersion;
+use super::{FOLDER, Rename, Stem, Tries, read_name};
+use crate::os_image::{OsImageId, OsVersion};
 
 /// Entries of a folder in a sector.
 const ENTRIES_PER_SECTOR: usize = 16;
@@ -55,16 +55,26 @@ pub enum NoRoom {
 pub(super) fn stage(
     volume: &Volume,
     version: OsVersion,
-    kept: Option<OsVersion>,
+    kept: Option<OsImageId>,
     bytes: u64,
 ) -> Result<Vec<Step>, NoRoom> {
     let folder = volume.folder(FOLDER).ok_or(NoRoom::Name)?;
     let Stored { first, bytes, links, mut steps } = store(volume, bytes)?;
-    let is_old = |name: &Name| read_name(&name.text).is_some_and(|(of, _)| Some(of) != kept);
+    let kept = volume.slots().into_iter().find(|(slot, _)| Some(slot.image) == kept);
+    let is_slot = |name: &Name| read_name(&name.text).is_some();
+    let is_kept = |name: &Name| kept.as_ref().is_some_and(|(_, file)| file.first == name.first);
+    let is_old = |name: &Name| is_slot(name) && !is_kept(name);
     let mut old = directory::names(&folder.entries);
     old.retain(is_old);
     let mut draft = Draft::new(volume, folder);
-    let text = file_name(version, Some(Tries::REST));
+    if let Some((slot, file)) = kept.as_ref().filter(|(slot, _)| slot.rebuild) {
+        // The kept image takes the plain name, which the old one must give up first.
+        draft.exchange(is_old, None, None)?;
+        let text = Stem { rebuild: false, ..slot.stem() }.file_name(slot.tries);
+        draft.exchange(is_slot, Some(New { text, first: file.first, bytes: file.bytes }), None)?;
+    }
+    let rebuild = kept.as_ref().is_some_and(|(slot, _)| slot.image.version == version);
+    let text = Stem { version, rebuild }.file_name(Some(Tries::REST));
     draft.exchange(is_old, Some(New { text, first, bytes }), Some(SLOT_SECTOR))?;
     draft.tidy();
     steps.extend(draft.steps);
@@ -95,19 +105,21 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
     let Some(folder) = volume.folder(FOLDER) else { return Ok(Vec::new()) };
     let mut draft = Draft::new(volume, folder);
     let slots = volume.slots();
-    let is_renamed = |version: OsVersion| renames.iter().any(|rename| rename.version == version);
-    let others = slots.iter().filter(|(slot, _)| !is_renamed(slot.version));
-    let as_they_are = others.map(|(slot, _)| Rename { version: slot.version, tries: slot.tries });
-    for Rename { version, tries } in renames.iter().copied().chain(as_they_are) {
-        let Some((_, file)) = slots.iter().find(|(slot, _)| slot.version == version) else {
+    let is_renamed = |image: OsImageId| renames.iter().any(|rename| rename.image == image);
+    let others = slots.iter().filter(|(slot, _)| !is_renamed(slot.image));
+    let as_they_are = others.map(|(slot, _)| Rename { image: slot.image, tries: slot.tries });
+    for Rename { image, tries } in renames.iter().copied().chain(as_they_are) {
+        let Some((slot, file)) = slots.iter().find(|(slot, _)| slot.image == image) else {
             continue;
         };
-        let text = file_name(version, tries);
+        let text = slot.stem().file_name(tries);
         let names = directory::names(&draft.entries);
         let right = names.iter().find(|name| name.first == file.first && name.text == text);
         let new = right.is_none().then_some(New { text, first: file.first, bytes: file.bytes });
         let is_old = |name: &Name| {
-            read_name(&name.text).is_some_and(|(of, _)| of == version) && Some(name) != right
+            read_name(&name.text)
+                .is_some_and(|(of, _)| of == slot.stem() || name.first == file.first)
+                && Some(name) != right
         };
         draft.exchange(is_old, new, None)?;
     }

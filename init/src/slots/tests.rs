@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::plan::Step;
 use super::volume::Volume;
 use super::*;
+use crate::os_image::{BuildId, Manifest};
 use disk::Disk;
 
 mod disk;
@@ -41,15 +42,20 @@ static INSTALLED: LazyLock<Disk> = LazyLock::new(|| {
     Disk::new(Arc::new(bytes.into_inner()))
 });
 
-fn version(minor: u16) -> OsVersion {
-    OsVersion { major: 0, minor, patch: 0 }
+fn version(minor: u16) -> OsImageId {
+    build(minor, 5)
 }
 
-/// An image of a few clusters that says what it is at its end, as real ones do.
-fn image(version: OsVersion) -> Vec<u8> {
-    let mut image = format!("{version} ").repeat(100 + usize::from(version.minor) % 7 * 100);
-    image.push_str(&format!("IMAGE_VERSION={version}"));
-    image.into_bytes()
+fn build(minor: u16, build: u64) -> OsImageId {
+    OsImageId { version: OsVersion { major: 0, minor, patch: 0 }, build: Some(BuildId(build)) }
+}
+
+/// An image of a few clusters. Like a real one, it has its manifest at the start and its os-release at the end.
+fn image(OsImageId { version, build }: OsImageId) -> Vec<u8> {
+    let manifest = Manifest { version, build, ..Manifest::default() }.to_text();
+    let head = crate::os_image::tests::image(b".podium\0", manifest.as_bytes());
+    let body = format!("{version} ").repeat(usize::from(version.minor) % 7 * 100);
+    [head, format!("{body}IMAGE_VERSION={version}").into_bytes()].concat()
 }
 
 fn slots_of(disk: &Disk) -> Vec<Slot> {
@@ -63,7 +69,7 @@ struct Machine {
     disk: Disk,
     /// The boot manager's variable.
     once: Option<String>,
-    running: OsVersion,
+    running: OsImageId,
 }
 
 impl Machine {
@@ -79,7 +85,7 @@ impl Machine {
         let once = self.once.take();
         let boot = loader::boot(&self.disk, once.as_deref()).expect("something boots");
         self.disk.write(&boot.counted);
-        self.running = boot.version;
+        self.running = boot.image;
         let settled = settle(&slots_of(&self.disk), self.running);
         self.rename(&settled.renames, |_| {});
     }
@@ -97,17 +103,17 @@ impl Machine {
         self.carry_out(&plan::rename(&volume, renames).expect("room"), &[], cut);
     }
 
-    fn stage(&mut self, version: OsVersion, cut: impl FnMut(Self)) {
+    fn stage(&mut self, id: OsImageId, cut: impl FnMut(Self)) {
         let volume = Volume::read(&self.disk).expect("a volume");
         let kept = chosen(&slots_of(&self.disk));
         assert_eq!(kept, Some(self.running), "what runs is blessed");
-        let image = image(version);
-        let steps = plan::stage(&volume, version, kept, image.len() as u64).expect("room");
+        let image = image(id);
+        let steps = plan::stage(&volume, id.version, kept, image.len() as u64).expect("room");
         self.carry_out(&steps, &image, cut);
     }
 
-    fn order(&mut self, version: OsVersion, cut: impl FnMut(Self)) {
-        let wish = prefer(&slots_of(&self.disk), self.running, version).expect("it is there");
+    fn order(&mut self, id: OsImageId, cut: impl FnMut(Self)) {
+        let wish = prefer(&slots_of(&self.disk), self.running, id.version).expect("it is there");
         self.once = wish.once;
         self.rename(&wish.renames, cut);
     }
@@ -119,7 +125,7 @@ impl Machine {
     }
 
     /// It boots one of these, and can then be upgraded as if nothing had been.
-    fn recovers(mut self, allowed: &[OsVersion]) {
+    fn recovers(mut self, allowed: &[OsImageId]) {
         self.boot();
         assert!(allowed.contains(&self.running), "{} runs, and not {allowed:?}", self.running);
         self.bless(|_| {});
@@ -155,6 +161,65 @@ fn whenever_the_power_goes_one_of_two_versions_boots() {
 }
 
 #[test]
+fn builds_of_one_version_roll_out_and_back_through_every_power_cut() {
+    let mut machine = Machine::new();
+    machine.bless(|_| {});
+    // Build IDs are hashes: their order must not matter.
+    for new in [build(1, 9), build(1, 2), build(1, 7)] {
+        let old = machine.running;
+        machine.stage(new, |cut| cut.recovers(&[old]));
+        for wanted in [new, old, new] {
+            machine.order(wanted, |cut| cut.recovers(&[old, new]));
+            assert_eq!(machine.once.is_some(), wanted == old, "only a rollback is a one-shot boot");
+            machine.boot();
+            assert_eq!(machine.running, wanted);
+            machine.bless(|cut| cut.recovers(&[old, new]));
+            machine.boot();
+            assert_eq!(machine.running, wanted);
+        }
+    }
+}
+
+#[test]
+fn failing_build_falls_back_to_the_previous_build_after_three_tries() {
+    let (mut machine, bad) = (Machine::new(), build(1, 2));
+    machine.bless(|_| {});
+    machine.stage(bad, |_| {});
+    machine.order(bad, |_| {});
+    for _ in 0..3 {
+        machine.boot();
+        assert_eq!(machine.running, bad);
+    }
+    machine.boot();
+    assert_eq!(machine.running, version(1));
+    assert_eq!(settle(&slots_of(&machine.disk), version(1)).failed, Some((bad, 3)));
+}
+
+#[test]
+fn version_without_build_ids_finds_only_plain_file_names() {
+    let mut machine = Machine::new();
+    for image in [build(2, 1), build(2, 2), OsImageId { build: None, ..version(1) }] {
+        machine.bless(|_| {});
+        machine.stage(image, |_| {});
+        machine.order(image, |_| {});
+        machine.boot();
+        assert_eq!(machine.running, image);
+    }
+    let names: Vec<String> = loader::names(&machine.disk).into_keys().collect();
+    assert_eq!(names, ["podium-0.1.0+0-1.efi", "podium-0.2.0.efi"]);
+}
+
+#[test]
+fn running_image_matches_its_own_build_or_an_unreadable_manifest() {
+    let slot = |image| Slot { image, rebuild: false, tries: None, bytes: 1 };
+    let (own, other) = (build(2, 1), build(2, 2));
+    let unreadable = OsImageId { build: None, ..own };
+    assert_eq!(booted_from(&[unreadable, own].map(slot), own), Some(own));
+    assert_eq!(booted_from(&[other, unreadable].map(slot), own), Some(unreadable));
+    assert_eq!(booted_from(&[slot(other)], own), None);
+}
+
+#[test]
 fn an_image_that_hangs_uses_up_its_tries_wherever_counting_is_cut_off() {
     let mut machine = Machine::new();
     for minor in 2..5 {
@@ -173,7 +238,7 @@ fn an_image_that_hangs_uses_up_its_tries_wherever_counting_is_cut_off() {
         }
         for mut disk in disks {
             let mut boots = 0;
-            while let Some(boot) = loader::boot(&disk, None).filter(|it| it.version != before) {
+            while let Some(boot) = loader::boot(&disk, None).filter(|it| it.image != before) {
                 disk.write(&boot.counted);
                 boots += 1;
                 assert!(boots <= 3, "version {minor} is tried for ever: {:?}", slots_of(&disk));
@@ -192,7 +257,7 @@ fn a_version_that_failed_is_named_with_its_tries_at_every_later_boot() {
     machine.order(version(2), |_| {});
     for _ in 0..3 {
         let boot = loader::boot(&machine.disk, None).expect("it boots");
-        assert_eq!(boot.version, version(2));
+        assert_eq!(boot.image, version(2));
         machine.disk.write(&boot.counted);
     }
     for _ in 0..2 {
@@ -243,10 +308,11 @@ fn a_partition_of_a_file_is_staged_into_and_read_back() {
     std::fs::write(&new, image(version(2))).expect("written");
     let new = std::fs::File::open(&new).expect("opened");
     let mut partition = Partition::open(&path).expect("a partition");
-    assert!(matches!(partition.stage(version(1), &new), Err(SlotsError::Runs(_))));
-    partition.stage(version(2), &new).expect("staged");
+    assert!(matches!(partition.stage(version(1).version, &new), Err(SlotsError::Runs(_))));
+    partition.stage(version(2).version, &new).expect("staged");
     let rests = Slot {
-        version: version(2),
+        image: version(2),
+        rebuild: false,
         tries: Some(Tries::REST),
         bytes: u32::try_from(image(version(2)).len()).expect("small"),
     };
@@ -260,7 +326,7 @@ fn a_partition_of_a_file_is_staged_into_and_read_back() {
     assert!(matches!(partition.read(version(3)), Err(SlotsError::NoSlot(_))));
     let huge = tempfile::tempfile().expect("a file");
     huge.set_len(partition.free_bytes() + 1).expect("a hole");
-    assert!(matches!(partition.stage(version(3), &huge), Err(SlotsError::NoRoom(_))));
+    assert!(matches!(partition.stage(version(3).version, &huge), Err(SlotsError::NoRoom(_))));
 }
 
 #[test]
@@ -270,12 +336,13 @@ fn what_is_no_fat32_is_refused() {
     assert_eq!(refused(&[]), "reading the file system");
 }
 
-/// Slots of versions 1 to 4, each of which may be there.
+/// Some of four slots, two of which are builds of one version.
 fn some_slots() -> impl Strategy<Value = Vec<Slot>> {
     let tries = proptest::option::of((0..4_u16, 0..4_u16));
     proptest::collection::btree_map(1..5_u16, tries, 1..4).prop_map(|slots: BTreeMap<_, _>| {
         let slot = |(minor, tries): (u16, Option<(u16, u16)>)| Slot {
-            version: version(minor),
+            image: build(minor / 2, minor.into()),
+            rebuild: minor % 2 == 1,
             tries: tries.map(|(left, done)| Tries { left, done }),
             bytes: 1,
         };
@@ -286,7 +353,7 @@ fn some_slots() -> impl Strategy<Value = Vec<Slot>> {
 fn renamed(slots: &[Slot], renames: &[Rename]) -> Vec<Slot> {
     let mut slots = slots.to_vec();
     for rename in renames {
-        let same = slots.iter_mut().filter(|slot| slot.version == rename.version);
+        let same = slots.iter_mut().filter(|slot| slot.image == rename.image);
         same.for_each(|slot| slot.tries = rename.tries);
     }
     slots
@@ -295,7 +362,7 @@ fn renamed(slots: &[Slot], renames: &[Rename]) -> Vec<Slot> {
 proptest! {
     #[test]
     fn settling_and_blessing_again_gives_nothing(slots in some_slots(), running: prop::sample::Index) {
-        let running = running.get(&slots).version;
+        let running = running.get(&slots).image;
         let settled = settle(&slots, running);
         let after = renamed(&slots, &settled.renames);
         let again = Settled { renames: Vec::new(), failed: settled.failed };
@@ -307,14 +374,16 @@ proptest! {
 
     #[test]
     fn what_is_preferred_boots_next(slots in some_slots(), running: prop::sample::Index, wanted: prop::sample::Index) {
-        let (running, wanted) = (running.get(&slots).version, wanted.get(&slots).version);
-        let Ok(wish) = prefer(&slots, running, wanted) else {
+        let (running, wanted) = (running.get(&slots).image, wanted.get(&slots).image);
+        let Ok(wish) = prefer(&slots, running, wanted.version) else {
             prop_assert_eq!(running, wanted);
             return Ok(());
         };
+        let preferred = wish.renames.first().expect("a rename").image;
+        prop_assert!(preferred != running && preferred.version == wanted.version);
         let after = renamed(&slots, &wish.renames);
-        let name = after.iter().find(|slot| slot.version == wanted);
-        let name = name.map(|slot| file_name(slot.version, slot.tries));
-        prop_assert!(wish.once == name || wish.once.is_none() && chosen(&after) == Some(wanted));
+        let name = after.iter().find(|slot| slot.image == preferred);
+        let name = name.map(|slot| slot.stem().file_name(slot.tries));
+        prop_assert!(wish.once == name || wish.once.is_none() && chosen(&after) == Some(preferred));
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! Nothing is believed that no name leads to. So what a power cut has left behind is free, and nothing can leak.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
 use super::directory::{self, Entry, Kind, Name};
 use super::{FOLDER, Slot, read_name};
+use crate::os_image::{BuildId, HEAD_BYTES, Manifest, OsImageId};
 
 pub(super) const SECTOR_BYTES: u64 = 512;
 /// Entries of the table in a sector.
@@ -89,10 +90,12 @@ pub(super) struct Volume {
     /// For each cluster, whether a name leads to it. They are counted from 2.
     used: Vec<bool>,
     folders: Vec<Folder>,
+    /// The build ID of each slot's file, by its first cluster.
+    builds: BTreeMap<u32, BuildId>,
 }
 
 impl Volume {
-    /// Reads everything but the files.
+    /// Reads the file system's structure and the slots' manifests.
     pub(super) fn read(disk: &dyn ReadAt) -> Result<Self, Damaged> {
         let (mut volume, root) = Self::read_geometry(disk)?;
         let mut open = vec![(String::new(), root)];
@@ -109,7 +112,12 @@ impl Volume {
                 match name.kind {
                     Kind::Folder => open.push((inside, name.first)),
                     Kind::File if name.first != 0 && files.insert(name.first) => {
-                        volume.claim(name.first, &inside)?;
+                        let (clusters, _) = volume.claim(name.first, &inside)?;
+                        if path.eq_ignore_ascii_case(FOLDER)
+                            && let Some(build) = volume.read_build(disk, &clusters)
+                        {
+                            volume.builds.insert(name.first, build);
+                        }
                     }
                     Kind::File | Kind::Other => {}
                 }
@@ -158,8 +166,21 @@ impl Volume {
             links: links.collect(),
             used: vec![false; usize::try_from(clusters.saturating_add(2)).unwrap_or_default()],
             folders: Vec::new(),
+            builds: BTreeMap::new(),
         };
         Ok((volume, root))
+    }
+
+    /// Errors are ignored: one damaged image must not make the other slot unusable.
+    fn read_build(&self, disk: &dyn ReadAt, clusters: &[u32]) -> Option<BuildId> {
+        let mut head = Vec::new();
+        for cluster in clusters {
+            match read_sectors(disk, self.sector_of(*cluster), self.sectors_per_cluster) {
+                Ok(bytes) if head.len() < HEAD_BYTES => head.extend(bytes),
+                Ok(_) | Err(_) => break,
+            }
+        }
+        Manifest::read(&head).ok()?.build
     }
 
     fn read_entries(&self, disk: &dyn ReadAt, clusters: &[u32]) -> Result<Vec<Entry>, Damaged> {
@@ -233,7 +254,7 @@ impl Volume {
     /// The slots, oldest first. Of one with several names the one that counts.
     pub(super) fn slots(&self) -> Vec<(Slot, Name)> {
         let Some(folder) = self.folder(FOLDER) else { return Vec::new() };
-        slots(&directory::names(&folder.entries), |name| {
+        slots(&directory::names(&folder.entries), &self.builds, |name| {
             let (clusters, whole) = self.chain(name.first);
             whole
                 && (clusters.len() as u64).saturating_mul(self.cluster_bytes())
@@ -243,12 +264,17 @@ impl Volume {
 }
 
 /// The slots among names whose files are whole.
-fn slots(names: &[Name], is_whole: impl Fn(&Name) -> bool) -> Vec<(Slot, Name)> {
+fn slots(
+    names: &[Name],
+    builds: &BTreeMap<u32, BuildId>,
+    is_whole: impl Fn(&Name) -> bool,
+) -> Vec<(Slot, Name)> {
     let mut found: Vec<(Slot, Name)> = Vec::new();
     for name in names.iter().filter(|name| name.kind == Kind::File && name.bytes > 0) {
-        let Some((version, tries)) = read_name(&name.text) else { continue };
-        let slot = Slot { version, tries, bytes: name.bytes };
-        match found.iter_mut().find(|(known, _)| known.version == version) {
+        let Some((stem, tries)) = read_name(&name.text) else { continue };
+        let image = OsImageId { version: stem.version, build: builds.get(&name.first).copied() };
+        let slot = Slot { image, rebuild: stem.rebuild, tries, bytes: name.bytes };
+        match found.iter_mut().find(|(known, _)| known.stem() == stem || known.image == image) {
             _ if !is_whole(name) => {}
             // What a cut has interrupted was on its way to the one that says more.
             Some(known) if rank(&slot) > rank(&known.0) => *known = (slot, name.clone()),
@@ -256,7 +282,7 @@ fn slots(names: &[Name], is_whole: impl Fn(&Name) -> bool) -> Vec<(Slot, Name)> 
             None => found.push((slot, name.clone())),
         }
     }
-    found.sort_by_key(|(slot, _)| slot.version);
+    found.sort_by_key(|(slot, _)| slot.stem());
     found
 }
 

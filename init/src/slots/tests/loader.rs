@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use super::super::directory::{self, END, FREE};
 use super::super::volume::Volume;
 use super::disk::{Disk, Sectors};
-use super::{OsVersion, image};
+use super::{Manifest, OsImageId, image};
 
 const SECTOR_ENTRIES: usize = 16;
 
 /// A boot.
 pub(super) struct Boot {
-    pub(super) version: OsVersion,
+    pub(super) image: OsImageId,
     /// What the firmware writes while it counts, in no order that could be relied on.
     pub(super) counted: Sectors,
 }
@@ -22,7 +22,7 @@ pub(super) struct Boot {
 /// An image that the boot manager knows of.
 struct Found {
     name: String,
-    version: OsVersion,
+    image: OsImageId,
     /// How often it may still be tried, and was.
     tries: Option<(u16, u16)>,
 }
@@ -37,7 +37,7 @@ pub(super) fn boot(disk: &Disk, once: Option<&str>) -> Option<Boot> {
     let mut found: Vec<Found> = names(disk).iter().filter_map(|it| read(it.0, it.1)).collect();
     found.sort_by_key(|it| {
         let rests = it.tries.is_some_and(|(left, _)| left == 0);
-        (rests, Reverse(it.version), Reverse(it.name.clone()))
+        (rests, Reverse(it.image.version), Reverse(it.name.clone()))
     });
     let named = found.iter().find(|it| Some(it.name.as_str()) == once);
     let chosen = named.or(found.first())?;
@@ -46,20 +46,21 @@ pub(super) fn boot(disk: &Disk, once: Option<&str>) -> Option<Boot> {
         let next = format!("{name}+{}-{}.efi", left.saturating_sub(1), done + 1);
         rename(disk, &chosen.name, &next)
     });
-    Some(Boot { version: chosen.version, counted: counted.unwrap_or_default() })
+    Some(Boot { image: chosen.image, counted: counted.unwrap_or_default() })
 }
 
 /// What is at an image's end says what it is. One that cannot be read is passed by.
 fn read(name: &str, contents: &[u8]) -> Option<Found> {
-    let text = std::str::from_utf8(contents).ok()?;
+    let text = String::from_utf8_lossy(contents);
     let (_, version) = text.rsplit_once("IMAGE_VERSION=")?;
-    let version = version.parse().ok()?;
-    assert!(contents == image(version), "{name} has the end of an image, and not the rest");
+    let build = Manifest::read(contents).ok().and_then(|manifest| manifest.build);
+    let id = OsImageId { version: version.parse().ok()?, build };
+    assert!(contents == image(id), "{name} has the end of an image, and not the rest");
     let counter = name.strip_suffix(".efi")?.rsplit_once('+').map(|(_, counter)| {
         let (left, done) = counter.split_once('-').expect("two numbers");
         (left.parse().expect("a number"), done.parse().expect("a number"))
     });
-    Some(Found { name: name.to_owned(), version, tries: counter })
+    Some(Found { name: name.to_owned(), image: id, tries: counter })
 }
 
 /// Removes the old name, and puts the new one behind all others.
