@@ -5,10 +5,11 @@ MEMORY ?= 512
 NAME ?= demo
 SEED ?= 1
 STEPS ?= 3000
-SEEDS ?= 60
-FRESH ?= 6
+SEEDS ?= 66
+# Random seeds, in addition. `make long` sets this; `make test` gives the same result for the same commit.
+FRESH ?= 0
 # With fewer, what is promised for 99 of 100 cases would be asked of all.
-LOSSES ?= 100
+LOSSES ?= 106
 MINUTES ?= 60
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
@@ -178,7 +179,7 @@ sim-all: simulator
 	$(RELEASE)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
 	$(RELEASE)/podium-sim run --load tenants --nodes 3 --seeds 2
 	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
-	$(RELEASE)/podium-sim volumes --seeds 1000 --fresh 200
+	$(RELEASE)/podium-sim volumes --seeds 1200 --fresh $$((30 * $(FRESH)))
 
 # Each of them is run for each of the guarantees.
 loss-all: simulator
@@ -209,16 +210,16 @@ bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
 	cargo build --release --locked -p podium-sim
 	cargo build --release --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
-	--example serve --example serve_names --example serve_routes --example bench --example bare_init --example commit_rate --example start_times
-	$(RELEASE)/examples/bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
+	--example serve --example serve_names --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
+	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 
 # What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
 campaign: simulator image test-deps
 	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) curl)
 	$(call install,$(BROWSER_PACKAGES))
-	$(CLIPPY) cargo build $(TESTS) --examples --message-format json-render-diagnostics > .podium/artifacts.json
-	PODIUM=$(PODIUM) $(RELEASE)/../debug/examples/campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
+	$(CLIPPY) cargo build $(TESTS) --message-format json-render-diagnostics > .podium/artifacts.json
+	PODIUM=$(PODIUM) $(RELEASE)/../debug/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
 # One of the parsers of bytes from outside, for libFuzzer, for some minutes: SEED says which, and where it begins.
