@@ -47,7 +47,9 @@ impl Original {
         self.later(1)
     }
 
-    fn later(&self, steps: u16) -> OsVersion {
+    /// The version so many minor releases after this one.
+    #[must_use]
+    pub fn later(&self, steps: u16) -> OsVersion {
         OsVersion { minor: self.version.minor + steps, ..self.version }
     }
 

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use podium_image::disk::ESP_START;
 use podium_init::os_image::OsVersion;
 use podium_init::slots::{Partition, Rename, Tries};
@@ -18,8 +18,8 @@ impl Vm {
         let mut file = tempfile::tempfile()?;
         file.write_all(image)?;
         let mut partition = self.slots()?;
-        partition.stage(version, &file)?;
-        Ok(partition.rename(&[Rename { version, tries: Some(tries) }])?)
+        let image = partition.stage(version, &file)?;
+        Ok(partition.rename(&[Rename { image, tries: Some(tries) }])?)
     }
 
     /// Makes a version of the machine, which is off, one to fall back to, as if it had served.
@@ -27,7 +27,10 @@ impl Vm {
     /// # Errors
     /// It is on, or its disk has no such version.
     pub fn bless(&mut self, version: OsVersion) -> anyhow::Result<()> {
-        Ok(self.slots()?.rename(&[Rename { version, tries: None }])?)
+        let mut partition = self.slots()?;
+        let slot = partition.slots().iter().find(|slot| slot.image.version == version);
+        let image = slot.with_context(|| format!("no slot has version {version}"))?.image;
+        Ok(partition.rename(&[Rename { image, tries: None }])?)
     }
 
     fn slots(&mut self) -> anyhow::Result<Partition> {

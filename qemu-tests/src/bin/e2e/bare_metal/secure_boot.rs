@@ -34,7 +34,7 @@ pub(crate) fn only_our_image_opens_state(metal: &Metal) -> anyhow::Result<()> {
     vm.board = Board { offers_config: false, medium, secure_boot: true, tpm, ..Board::default() };
     // STATE is sealed before the firmware has keys and opened after: PCR 7 differs.
     to_ready(&mut rig, 0, "a CD, encrypted, keys enrolled", |rig| is_opened(rig).map(drop))?;
-    rig.wait_blessed("0.1.0")?;
+    rig.wait_blessed(env!("CARGO_PKG_VERSION"))?;
     rig.until("a write", |rig| Ok(rig.write(0, MARK)?.then_some(())))?;
     rig.cluster.machine(0).board.medium = None;
 
@@ -70,7 +70,7 @@ fn an_upgrade_opens_it(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
 /// One that is signed, and has another letter in its command line since.
 fn a_changed_image_does_not_boot(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
     let original = Original::read(&OsImage::open(&metal.folder.join("image"))?)?;
-    let (version, signer) = ("0.3.0".parse()?, Some(Signer::open(&metal.folder.join("key"))?));
+    let (version, signer) = (original.later(2), Some(Signer::open(&metal.folder.join("key"))?));
     let command_line = "signed=yes".to_owned();
     let mut image =
         original.derive_as(&Change { version, signer, command_line, ..Change::default() })?;
@@ -79,9 +79,9 @@ fn a_changed_image_does_not_boot(metal: &Metal, rig: &mut Rig) -> anyhow::Result
     rig.cluster.inject(&Fault::PowerOff(0))?;
     rig.cluster.machine(0).put(version, &image, Tries { left: 1, done: 0 })?;
     rig.cluster.power_on()?;
-    let refusal = rig.wait_for_line(0, &["podium-0.3.0", "Access Denied"])?;
+    let refusal = rig.wait_for_line(0, &[&format!("podium-{version}"), "Access Denied"])?;
     println!("a changed image: {}", refusal.trim());
-    ensure!(!rig.console(0).contains("Podium 0.3.0 on Linux"));
+    ensure!(!rig.console(0).contains(&format!("Podium {version} on Linux")));
     rig.cluster.inject(&Fault::PowerOff(0))
 }
 
