@@ -25,6 +25,7 @@ mod claim;
 mod cluster;
 mod extension;
 mod glance;
+mod ingress;
 mod node;
 pub mod path;
 mod place;
@@ -175,7 +176,10 @@ impl Look<'_> {
             "namespace" => place.itself().into_iter().filter(|_| name == namespace).collect(),
             "persistentvolumeclaim" => claim::one(&place, name).into_iter().collect(),
             "pod" => pod::one(&place, name).into_iter().collect(),
-            "service" => service::one(&place, name).into_iter().collect(),
+            "service" => service::troubles(&place, name),
+            "ingress" | "gateway" | "httproute" | "grpcroute" | "tlsroute" => {
+                ingress::one(&place, kind, name).into_iter().collect()
+            }
             _ => workload::one(&place, kind, name),
         })
     }

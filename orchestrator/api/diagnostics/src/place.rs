@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::glance::{Glance, holds, mentions, text};
 use crate::trouble::{About, Finding, Severity, Trouble, quote};
-use crate::{Look, Reason, claim, pod, service, workload};
+use crate::{Look, Reason, claim, ingress, pod, service, workload};
 
 /// How often one look goes through all nodes or all pods for a detail. Without the detail a sentence is still true.
 const SEARCHES_MAX: u32 = 32;
@@ -246,6 +246,7 @@ impl<'a> Place<'a> {
         let mut all = workload::all(self);
         all.extend(service::all(self));
         all.extend(claim::all(self));
+        all.extend(ingress::all(self));
         all.retain(Trouble::is_wrong);
         all.extend(self.is_spent().then(|| self.incomplete()));
         all

@@ -96,7 +96,7 @@ reasons! {
     VolumeClosed,
     /// A replicated volume has fewer copies in sync than it should.
     VolumeDegraded,
-    /// The StorageClass of a claim is not there.
+    /// A StorageClass, IngressClass or GatewayClass does not exist.
     ClassMissing,
     /// No free volume will do for a claim, and nobody makes one.
     NoVolumeMatches,
@@ -146,6 +146,10 @@ reasons! {
     NoAddress,
     /// No node announces the address of a LoadBalancer.
     NotAnnounced,
+    /// An Ingress or route refers to a Service or port that does not exist.
+    BackendMissing,
+    /// A Gateway or route is not accepted, or its references do not resolve.
+    NotAccepted,
     /// A backup was not taken, or lacks something.
     BackupFailed,
     /// The latest backup cannot be read.

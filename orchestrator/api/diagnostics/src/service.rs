@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::glance::{Glance, text};
 use crate::place::Place;
-use crate::trouble::{Finding, Severity, Trouble, quote};
+use crate::trouble::{Finding, Severity, Trouble, of_one, quote};
 use crate::{LISTED_MAX, Reason, balancer, pod, workload};
 
 /// Of the pods of a Service without endpoints, so many are asked why.
@@ -51,18 +51,30 @@ pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
     let mut walks = 0;
     let services = place.inquiry.objects(&resources::SERVICES, Some(place.name));
     let told = services.filter_map(|service| {
-        serving(place, &service).or_else(|| {
+        serving(place, &service).map(|it| vec![it]).or_else(|| {
             walks += 1;
-            (walks <= LISTED_MAX).then(|| empty(place, &service))
+            (walks <= LISTED_MAX).then(|| without_endpoints(place, &service))
         })
     });
-    told.take_while(|_| !place.is_spent()).filter(Trouble::is_wrong).collect()
+    told.take_while(|_| !place.is_spent()).flatten().filter(Trouble::is_wrong).collect()
 }
 
 /// How the Service of this name is.
 pub(crate) fn one(place: &Place<'_>, name: &str) -> Option<Trouble> {
     let service = place.get(resources::SERVICES, name)?;
     Some(serving(place, &service).unwrap_or_else(|| empty(place, &service)))
+}
+
+/// All diagnoses of one Service, the worst first.
+pub(crate) fn troubles(place: &Place<'_>, name: &str) -> Vec<Trouble> {
+    let Some(service) = place.get(resources::SERVICES, name) else { return Vec::new() };
+    serving(place, &service).map_or_else(|| without_endpoints(place, &service), |it| vec![it])
+}
+
+/// A pending LoadBalancer address is a separate problem: endpoints will not fix it.
+fn without_endpoints(place: &Place<'_>, service: &Value) -> Vec<Trouble> {
+    let pending = balancer::of(place, service).filter(|it| it.reason == Reason::NoAddress);
+    of_one(pending.into_iter().chain([empty(place, service)]).collect())
 }
 
 /// Whether a Service has a ready endpoint.

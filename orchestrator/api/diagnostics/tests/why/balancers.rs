@@ -32,3 +32,11 @@ fn a_load_balancer_says_why_it_has_no_address_or_nobody_announces_it() {
     world.put(resources::ANNOUNCEMENTS, "192.0.2.8", given(json!(["n1"])));
     assert_eq!(world.listed(), []);
 }
+
+#[test]
+fn pending_load_balancer_is_reported_without_endpoints() {
+    let mut world = World::with(ready());
+    world.put(resources::SERVICES, "shop/web", json!({"spec": {"type": "LoadBalancer"}}));
+    let reasons: Vec<_> = world.listed().iter().map(|it| world.at(&it.0).reason).collect();
+    assert_eq!(reasons, [Reason::NoEndpoints, Reason::NoAddress]);
+}

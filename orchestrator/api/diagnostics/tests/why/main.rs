@@ -5,6 +5,7 @@ mod balancers;
 mod budget;
 mod claims;
 mod cluster;
+mod ingresses;
 mod pods;
 mod quarantine;
 mod size;

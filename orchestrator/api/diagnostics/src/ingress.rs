@@ -1,0 +1,180 @@
+//! Diagnosis of Ingresses, Gateways and Gateway API routes.
+//!
+//! Gateways and routes report problems in their conditions. An Ingress has none, so its class, Secrets and backends are checked here.
+
+use podium_types::GroupResource;
+use podium_types::gateway::{self, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
+use podium_types::kind::resources::{INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES};
+use podium_types::kinds::networking::{ingress, ingress_class};
+use podium_types::object::{self, list_at};
+use serde_json::Value;
+
+use crate::glance::text;
+use crate::place::Place;
+use crate::trouble::{Finding, Trouble, quote};
+use crate::{LISTED_MAX, Reason, service};
+
+/// Related objects are usually applied together, in any order.
+const GRACE_SECONDS: i64 = 5;
+
+type Check = fn(&Place<'_>, &Value) -> Option<Finding>;
+type Kind = (&'static str, GroupResource, Check);
+
+static KINDS: [Kind; 5] = [
+    ("Ingress", INGRESSES, check_ingress),
+    ("Gateway", GATEWAYS, check_gateway),
+    ("HTTPRoute", HTTP_ROUTES, check_route),
+    ("GRPCRoute", GRPC_ROUTES, check_route),
+    ("TLSRoute", TLS_ROUTES, check_route),
+];
+
+/// The problems of all such objects in a namespace.
+pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
+    let diagnosed = KINDS.iter().flat_map(|kind| {
+        let objects = place.inquiry.objects(&kind.1, Some(place.name));
+        objects.map(move |object| diagnose(place, kind, &object))
+    });
+    diagnosed.take_while(|_| !place.is_spent()).filter(Trouble::is_wrong).take(LISTED_MAX).collect()
+}
+
+/// Diagnoses one object. `kind` is in lower case.
+pub(crate) fn one(place: &Place<'_>, kind: &str, name: &str) -> Option<Trouble> {
+    let kind = KINDS.iter().find(|it| it.0.eq_ignore_ascii_case(kind))?;
+    Some(diagnose(place, kind, &place.get(kind.1.clone(), name)?))
+}
+
+fn diagnose(place: &Place<'_>, (kind, _, check): &Kind, object: &Value) -> Trouble {
+    let about = place.about(kind, object::name(object));
+    let Some(finding) = check(place, object) else {
+        return about.fine("has no known problem; `kubectl describe` shows its Events");
+    };
+    let at_most = place.inquiry.patient(GRACE_SECONDS, object::creation_timestamp(object));
+    let finding = Finding { severity: finding.severity.max(at_most), ..finding };
+    // Listed after the workload or Service that may be the cause.
+    Trouble {
+        follows: true,
+        ..finding.told(&about, &format!("{about} cannot serve all its traffic"))
+    }
+}
+
+fn check_ingress(place: &Place<'_>, object: &Value) -> Option<Finding> {
+    let class_name = ingress::class_of(object);
+    let class = match class_name {
+        Some(name) => place.of_cluster(INGRESS_CLASSES, name),
+        None => {
+            let classes: Vec<Value> = place.inquiry.objects(&INGRESS_CLASSES, None).collect();
+            ingress_class::default_among(&classes).cloned()
+        }
+    };
+    let Some(class) = class else {
+        let because = class_name.map_or_else(
+            || "it has no class, and there is no default IngressClass".to_owned(),
+            |name| format!("IngressClass {} does not exist", quote(name)),
+        );
+        let next = "Set spec.ingressClassName to one of `kubectl get ingressclasses`";
+        // Some controllers serve Ingresses without an IngressClass object.
+        let is_unserved = list_at(object, &["status", "loadBalancer", "ingress"]).is_empty();
+        return is_unserved.then(|| Finding::new(Reason::ClassMissing, because, next));
+    };
+    // Other controllers may give references a meaning of their own.
+    if class["spec"]["controller"] != gateway::CONTROLLER {
+        return None;
+    }
+    let secrets = list_at(object, &["spec", "tls"]).iter().map(|it| text(it, &["secretName"]));
+    let rules = list_at(object, &["spec", "rules"]).iter();
+    let backends = rules.flat_map(|it| list_at(it, &["http", "paths"])).map(|it| &it["backend"]);
+    secrets.filter(|it| !it.is_empty()).find_map(|name| check_secret(place, name)).or_else(|| {
+        backends.chain([&object["spec"]["defaultBackend"]]).find_map(|backend| {
+            let (name, port) = (backend["service"]["name"].as_str()?, &backend["service"]["port"]);
+            let number = port.get("number").filter(|it| **it != 0);
+            check_backend(place, name, number.unwrap_or(&port["name"]))
+        })
+    })
+}
+
+fn check_secret(place: &Place<'_>, name: &str) -> Option<Finding> {
+    let problem = match place.get(SECRETS, name) {
+        None => "does not exist",
+        Some(secret) if secret["type"] != gateway::SECRET_TYPE => {
+            "is not of type kubernetes.io/tls"
+        }
+        Some(_) => return None,
+    };
+    let next = "Create it with `kubectl create secret tls`, or check its certificate issuer";
+    Some(Finding::new(Reason::ConfigMissing, format!("TLS Secret {} {problem}", quote(name)), next))
+}
+
+/// `port` is a number or a name.
+fn check_backend(place: &Place<'_>, name: &str, port: &Value) -> Option<Finding> {
+    let Some(backend) = place.get(SERVICES, name) else {
+        let because = format!("Service {} does not exist", quote(name));
+        return Some(Finding::new(
+            Reason::BackendMissing,
+            because,
+            "Create it, or correct the backend",
+        ));
+    };
+    if backend["spec"]["type"] == "ExternalName" {
+        return None;
+    }
+    let ports = list_at(&backend, &["spec", "ports"]);
+    if !ports.iter().any(|it| it["port"] == *port || it["name"] == *port) {
+        let because = format!("Service {name} has no port {port}");
+        let next = "Use a `port` of the Service, not its `targetPort`";
+        return Some(Finding::new(Reason::BackendMissing, because, next));
+    }
+    if service::has_endpoint(place, name) {
+        return None;
+    }
+    let because = format!("Service {name} has no ready endpoints");
+    Some(match place.inquiry.may_search().then(|| service::one(place, name)).flatten() {
+        Some(cause) if cause.is_wrong() => cause.into_finding(),
+        // Scaled to zero, for example.
+        Some(_) => Finding::waiting(Reason::NoEndpoints, because),
+        None => Finding::new(Reason::NoEndpoints, because, format!("Run `podium why svc/{name}`")),
+    })
+}
+
+fn check_gateway(place: &Place<'_>, object: &Value) -> Option<Finding> {
+    let class = text(object, &["spec", "gatewayClassName"]);
+    if place.of_cluster(gateway::GATEWAY_CLASSES, class).is_none() {
+        let because = format!("GatewayClass {} does not exist", quote(class));
+        let next = "Set spec.gatewayClassName to one of `kubectl get gatewayclasses`";
+        return Some(Finding::new(Reason::ClassMissing, because, next));
+    }
+    let listeners = list_at(object, &["status", "listeners"]).iter();
+    listeners.chain([&object["status"]]).find_map(failed_condition)
+}
+
+fn check_route(place: &Place<'_>, route: &Value) -> Option<Finding> {
+    let parents = list_at(route, &["status", "parents"]);
+    if parents.is_empty() {
+        let next = "Check spec.parentRefs against `kubectl get gateways -A`";
+        return Some(Finding::new(Reason::NotAccepted, "no Gateway has accepted it", next));
+    }
+    let rules = list_at(route, &["spec", "rules"]).iter();
+    let backends = rules.flat_map(|rule| list_at(rule, &["backendRefs"]));
+    parents.iter().find_map(failed_condition).or_else(|| {
+        backends.filter(|it| it["weight"] != 0).find_map(|backend| {
+            // The user may not be allowed to see other namespaces.
+            let key = gateway::target(backend, "Service", place.name);
+            check_backend(
+                place,
+                &key.filter(|it| it.namespace == place.name)?.name,
+                &backend["port"],
+            )
+        })
+    })
+}
+
+fn failed_condition(status: &Value) -> Option<Finding> {
+    ["Accepted", "ResolvedRefs", "Programmed"].into_iter().find_map(|kind| {
+        let mut conditions = list_at(status, &["conditions"]).iter();
+        let failed = conditions.find(|it| it["type"] == kind && it["status"] != "True")?;
+        let [reason, message] = ["reason", "message"].map(|field| quote(text(failed, &[field])));
+        let because = format!("condition {kind} is not met ({reason}): {message}");
+        let next =
+            "Correct the object or what it refers to; `kubectl describe` shows all conditions";
+        Some(Finding::new(Reason::NotAccepted, because, next))
+    })
+}
