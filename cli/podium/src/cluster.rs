@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use crate::connect::Where;
 use voters::Word;
@@ -31,64 +31,76 @@ mod token;
 mod top;
 mod upgrade;
 mod user;
+mod version;
 mod volumes;
 mod voters;
 mod why;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Draw machines, their roles, and the pods on them.
+    /// Show machines, their roles and their pods.
     Status(status::Options),
-    /// Say what is wrong, why, and what to do; with everything, or with one object.
+    /// Diagnose the cluster or one object, and suggest a fix.
     Why(why::Options),
-    /// Follow a pod's connections to a Service, and say where they end.
+    /// Trace connectivity from a pod to a Service.
     Path(path::Options),
-    /// Show which packets the machines have dropped lately, and why.
+    /// Show recently dropped packets and the reason for each.
     Drops(drops::Options),
-    /// Watch what is wrong, and what nodes and pods use.
+    /// Watch problems and the resource usage of nodes and pods.
     Top(top::Options),
-    /// Print a link that signs you in to the cluster's web page, to look.
+    /// Print a read-only login link for the dashboard.
+    #[command(visible_alias = "dashboard")]
     Page(page::Options),
-    /// Show what a machine says, or said in boots before; or the log of a pod, also of a deleted one.
+    /// Print the log of a machine or a pod, including past boots and deleted pods.
     Logs(logs::Options),
-    /// Pack what machines said and how they are into a file, without secrets.
+    /// Write a support bundle of logs and status, without secrets.
     Support(support::Options),
-    /// Print the administrator's kubeconfig, or merge it into yours.
+    /// Print the admin kubeconfig, or merge it into yours.
     Kubeconfig(kubeconfig::Options),
-    /// Let people in with a kubeconfig of their own, and out again.
+    /// Add, list and remove users.
     #[command(subcommand)]
     User(user::Command),
-    /// Show where the copies of replicated volumes are, and what a lost machine would cost.
+    /// List persistent volumes, their replicas and the impact of losing a machine.
     Volumes(volumes::Options),
-    /// Replace the cluster's authority, its keys for tokens, or the administrator's key.
+    /// Rotate the CA, token signing key, admin key or encryption keys.
     #[command(subcommand)]
     Rotate(rotate::What),
-    /// Make, list and revoke what lets machines in.
+    /// Create, list and revoke join tokens.
     #[command(subcommand)]
     Token(token::Command),
-    /// Show who keeps the cluster's state, and who may.
+    /// List voters (control-plane machines) and eligible machines.
     Voters(Where),
-    /// Let a machine vote, instead of another.
+    /// Make a machine a voter in place of another.
     Promote(machine::Machine),
-    /// Take a machine's vote, as soon as there is another for its seat.
+    /// Make a voter a worker once a replacement is available.
     Demote(machine::Machine),
-    /// Give a machine's seat to another now, without waiting for it to come back.
+    /// Replace a voter immediately, without waiting for it to recover.
     Replace(machine::Machine),
-    /// Shut a stolen machine out for good.
+    /// Destructive: permanently ban a compromised machine.
     Expel(machine::Machine),
-    /// Load container images onto all machines, by name or from archives; or list the loaded ones.
+    /// Load container images onto machines, or list loaded images.
     Load(load::Options),
-    /// Let a loaded image go when the disk is short, as any other.
+    /// Unpin a loaded image so that it can be garbage-collected.
     Unload(load::Unload),
-    /// Bring all machines to another version, or show how far they are.
+    /// Upgrade or roll back all machines, or show upgrade progress.
     Upgrade(upgrade::Options),
-    /// Have one machine go on alone when most of those that keep the cluster's state are lost.
+    /// Destructive: force a single-voter cluster after quorum is lost.
     Recover(recover::Options),
-    /// Take backups of the cluster and its volumes, and look into them.
+    /// Create, list and verify backups of the cluster and its volumes.
     #[command(subcommand)]
     Backup(backup::Command),
-    /// Make a new cluster of blank machines the one of a backup.
+    /// Restore a backup into a new, empty cluster.
     Restore(backup::restore::Options),
+    /// Print the version of the client and of each machine.
+    Version(version::Options),
+}
+
+/// kubectl's `-A`, for commands that cover all namespaces unless `--namespace` is given.
+#[derive(Debug, Args)]
+struct AllNamespaces {
+    /// Show all namespaces. This is the default.
+    #[arg(id = "all-namespaces", long, short = 'A', conflicts_with = "namespace")]
+    _all: bool,
 }
 
 /// Runs one of the commands.
@@ -117,6 +129,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Upgrade(options) => upgrade::run(dir, &options),
         Command::Backup(command) => backup::run(dir, &command),
         Command::Restore(options) => backup::restore::run(dir, &options),
+        Command::Version(options) => version::run(dir, &options),
         Command::Recover(options) => recover::run(dir, &options),
     }
 }

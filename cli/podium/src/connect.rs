@@ -33,17 +33,17 @@ mod servers;
 pub(crate) use api::Api;
 pub(crate) use servers::PORT;
 
-const HEADING: &str = "Which cluster";
+pub(crate) const HEADING: &str = "Cluster selection";
 /// What the certificate of every machine's API names.
 const COMMON_NAME: &str = "kubernetes";
 
 /// Which cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Where {
-    /// A kubeconfig; if left out `$KUBECONFIG`, the rig `demo` if there is one, or `~/.kube/config`.
+    /// Kubeconfig file. Defaults to `$KUBECONFIG`, then the local cluster `demo` if it exists, then `~/.kube/config`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "credentials"], help_heading = HEADING)]
     kubeconfig: Option<PathBuf>,
-    /// A context of the kubeconfig; its current one if left out.
+    /// Kubeconfig context. Defaults to the current context.
     #[arg(long, conflicts_with_all = ["name", "credentials"], help_heading = HEADING)]
     context: Option<String>,
     #[command(flatten)]
@@ -53,13 +53,13 @@ pub(crate) struct Where {
 /// A cluster by the folder with its token and its administrator's key.
 #[derive(Debug, Args)]
 pub(crate) struct Secrets {
-    /// A rig, or a cluster of `podium cluster new`.
+    /// Name of a local cluster, or of one created by `podium cluster new`.
     #[arg(long, value_parser = cluster_name, help_heading = HEADING)]
     name: Option<String>,
-    /// The machine to ask, as `10.0.2.11` or `10.0.2.11:6443`; of several, with commas, the first that answers.
+    /// API server address, such as `10.0.2.11` or `10.0.2.11:6443`. From a comma-separated list, the first that responds is used.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', help_heading = HEADING)]
     endpoint: Vec<String>,
-    /// The folder with the cluster's token and key; `clusters/<name>` in the folder of `--dir` if left out.
+    /// Directory with the cluster's token and admin key. Defaults to `clusters/<name>` under `--dir`.
     #[arg(long, value_name = "FOLDER", help_heading = HEADING)]
     credentials: Option<PathBuf>,
 }

@@ -18,53 +18,53 @@ use crate::{output, progress, secret};
 /// What to do with images.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Build the image: a UKI, its kernel and initramfs apart, and a raw disk.
+    /// Build the OS image: a UKI, a separate kernel and initramfs, and a raw disk.
     Build(Build),
-    /// Renew the lock file with the newest packages of their series.
+    /// Update the lock file to the newest package of each series.
     Pin(Pin),
-    /// Make a key that signs images, and print what belongs into the machines' config.
+    /// Generate an image signing key and print its config entry.
     Key(Key),
-    /// Sign an image: the signature goes beside it, as IMAGE.sig.
+    /// Sign an image, writing IMAGE.sig.
     Sign(Sign),
-    /// Make a key for Secure Boot and TPMs, and the files that enrol it.
+    /// Generate a key for Secure Boot and TPM policies, with enrollment files.
     SecureBootKey(SecureBootKey),
-    /// Make a medium that installs the image: a CD, or for a stick.
+    /// Create an installer ISO for a CD or USB drive.
     Iso(Iso),
-    /// Make a disk for a hypervisor or a cloud.
+    /// Create a disk image for a hypervisor or cloud.
     Disk(Disk),
 }
 
 /// What to build from.
 #[derive(Debug, Args)]
 pub(crate) struct Build {
-    /// The folder with the static programs init, node and shim; this program's own if left out.
+    /// Directory with the static binaries init, node and shim. Defaults to this executable's directory.
     #[arg(long)]
     programs: Option<PathBuf>,
     /// The lock file.
     #[arg(long, default_value = "image/podium-image.lock")]
     lock: PathBuf,
-    /// Where the image goes; `image` in the folder of `--dir` if left out.
+    /// Output directory. Defaults to `image` under `--dir`.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// If a locked package has left the archive, go on with the newest of its series, and say so.
+    /// If a locked package is no longer in the archive, warn and use the newest of its series.
     #[arg(long)]
     allow_newer: bool,
-    /// What it is to run on.
+    /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
     hardware: Hardware,
-    /// A folder as /lib/firmware, with what the machines' cards ask for.
+    /// Directory of device firmware to include, laid out like /lib/firmware.
     #[arg(long)]
     firmware: Option<PathBuf>,
-    /// One more module of the kernel's package; as often as needed.
+    /// Additional module from the kernel package. Repeatable.
     #[arg(long)]
     module: Vec<String>,
-    /// Where a machine without a config fetches one; {mac}, {serial} and {uuid} stand for its own.
+    /// URL from which an unconfigured machine downloads its config. {mac}, {serial} and {uuid} are substituted.
     #[arg(long)]
     config_url: Option<String>,
-    /// Sign it with the key in this folder, which `podium image secure-boot-key` has made.
+    /// Sign the image with a key directory from `podium image secure-boot-key`.
     #[arg(long)]
     secure_boot: Option<PathBuf>,
-    /// Firmware that has no keys is given these at the first boot from the disk. Cards whose own firmware others have signed stay dark then.
+    /// Enroll the keys at first boot if the firmware has none. Option ROMs signed by other vendors then no longer load.
     #[arg(long, requires = "secure_boot")]
     enrol: bool,
 }
@@ -80,9 +80,9 @@ enum Hardware {
 /// Where the key goes.
 #[derive(Debug, Args)]
 pub(crate) struct SecureBootKey {
-    /// A folder that does not exist yet. Whoever has it can boot the machines, and open their disks there.
+    /// Directory to create. Anyone with this key can boot the machines and unlock their disks.
     folder: PathBuf,
-    /// A certificate in DER of who else may boot, as Microsoft's for the firmware of cards; as often as needed.
+    /// Additional DER certificate to trust, such as Microsoft's for option ROMs. Repeatable.
     #[arg(long)]
     also: Vec<PathBuf>,
 }
@@ -90,12 +90,12 @@ pub(crate) struct SecureBootKey {
 /// What a medium or a disk is made of.
 #[derive(Debug, Args)]
 struct Export {
-    /// The file to make.
+    /// Output file.
     out: PathBuf,
-    /// The image's folder; `image` in the folder of `--dir` if left out.
+    /// OS image directory. Defaults to `image` under `--dir`.
     #[arg(long)]
     image: Option<PathBuf>,
-    /// A machine config to go with it. It has the cluster's token, and so has whoever gets the file.
+    /// Machine config to embed. Anyone with the output file then has the cluster's token.
     #[arg(long)]
     config: Option<PathBuf>,
 }
@@ -105,7 +105,7 @@ struct Export {
 pub(crate) struct Iso {
     #[command(flatten)]
     export: Export,
-    /// The folder of `podium image secure-boot-key`: the files that enrol it go along, for the firmware's menu.
+    /// Include the enrollment files of this `podium image secure-boot-key` directory, for the firmware menu.
     #[arg(long)]
     secure_boot: Option<PathBuf>,
 }
@@ -115,10 +115,10 @@ pub(crate) struct Iso {
 pub(crate) struct Disk {
     #[command(flatten)]
     export: Export,
-    /// Who is to take it.
+    /// Disk image format.
     #[arg(long, value_enum, default_value_t = Format::Qcow2)]
     format: Format,
-    /// In GiB.
+    /// Disk size in GiB.
     #[arg(long, default_value_t = 8)]
     size: u64,
 }
@@ -148,17 +148,17 @@ pub(crate) struct Pin {
 /// Where the key goes.
 #[derive(Debug, Args)]
 pub(crate) struct Key {
-    /// A file that does not exist yet. Whoever has it can have machines run anything.
+    /// Key file to create. Anyone with this key can run any code on the machines.
     file: PathBuf,
 }
 
 /// What to sign.
 #[derive(Debug, Args)]
 pub(crate) struct Sign {
-    /// The key's file: PKCS #8 in PEM, as `podium image key` and openssl write it.
+    /// PEM PKCS #8 key file, from `podium image key` or openssl.
     #[arg(long)]
     key: PathBuf,
-    /// The image, as `podium-0.1.0.efi`.
+    /// Image file, such as `podium-0.2.0.efi`.
     image: PathBuf,
 }
 

@@ -17,6 +17,7 @@ use cluster::{form, machine, new};
 mod cluster;
 mod config;
 mod connect;
+mod help;
 mod image;
 mod kubeconfig_merge;
 mod manual;
@@ -27,15 +28,17 @@ mod progress;
 mod publish;
 mod rig;
 mod secret;
+#[cfg(test)]
+mod surface;
 
-/// Build Podium's image, and run clusters of it.
+/// Build Podium images and manage Podium clusters.
 #[derive(Debug, Parser)]
-#[command(version, disable_help_subcommand = true, after_long_help = exit::HELP)]
+#[command(version, after_long_help = exit::HELP)]
 struct Arguments {
-    /// Where clusters, images and downloads are kept.
+    /// Directory for local clusters, images and downloads.
     #[arg(long, global = true, default_value = ".podium", env = "PODIUM_DIR")]
     dir: PathBuf,
-    /// The form of the result.
+    /// Output format.
     #[arg(long, short, global = true, value_enum, default_value = "text", value_name = "FORMAT")]
     output: output::Format,
     #[command(subcommand)]
@@ -46,36 +49,37 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     Any(cluster::Command),
-    /// Set a machine up, let it in, change its config, or open its disk.
+    /// List, set up, configure and reboot machines.
     #[command(subcommand)]
     Machine(machine::Command),
-    /// Check machine config files.
+    /// Validate machine config files.
     #[command(subcommand)]
     Config(config::Command),
-    /// Have a machine forget its images, or who it is, or Podium.
+    /// Destructive: wipe a machine's container images, state or entire disk.
     Reset(machine::Reset),
-    /// Have the machines that there are form a cluster, fewer than their config expects.
+    /// Bootstrap a cluster with fewer machines than its config expects.
+    #[command(visible_alias = "bootstrap")]
     Form(form::Options),
-    /// Make a cluster's secrets, or run one of the other commands for clusters and rigs.
+    /// Generate secrets and machine configs for a new cluster.
     #[command(subcommand)]
     Cluster(Cluster),
     #[command(flatten)]
     Rig(rig::Command),
-    /// Build the operating system's image.
+    /// Build, sign and convert OS images.
     #[command(subcommand)]
     Image(image::Command),
-    /// Gather what a cluster needs without internet: its image, this program, manifests and their images.
+    /// Bundle the OS image, CLI, manifests and container images for offline use.
     Bundle(publish::Bundle),
-    /// Make a release of images that are built: all their forms, checksums, signatures, bills of materials.
+    /// Package built images as a release with checksums, signatures and SBOMs.
     Release(publish::Release),
-    /// Print what has your shell complete commands: `source <(podium completion bash)`.
+    /// Print a shell completion script.
     Completion {
-        /// Which shell.
+        /// Target shell.
         shell: clap_complete::Shell,
     },
-    /// Write the manual's pages, one for each command.
+    /// Write a man page for each command.
     Man {
-        /// Where to, such as `~/.local/share/man/man1`.
+        /// Output directory, such as `~/.local/share/man/man1`.
         folder: PathBuf,
     },
     /// Own a rig's processes (started by `up` and `snapshot load`).
@@ -85,7 +89,7 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Cluster {
-    /// Make a token, an administrator's key, and the machine config that every machine of the cluster boots with.
+    /// Generate a join token, an admin key and machine configs for a new cluster.
     New(new::Options),
     #[command(flatten)]
     Any(cluster::Command),
@@ -94,7 +98,7 @@ enum Cluster {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = help::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     output::choose(arguments.output);
     let Err(error) = run(&arguments.dir, arguments.command) else { return ExitCode::SUCCESS };
     let words = format!("{error:#}");

@@ -3,16 +3,20 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use clap::CommandFactory as _;
 use clap_complete::Shell;
 use serde_json::json;
 
-use crate::{Arguments, output};
+use crate::{help, output};
 
 /// Prints what has a shell complete commands and options.
 pub(crate) fn completion(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Arguments::command(), "podium", &mut script);
+    clap_complete::generate(
+        shell,
+        &mut help::command().disable_help_subcommand(true),
+        "podium",
+        &mut script,
+    );
     let script = String::from_utf8(script)?;
     output::tell(&json!({"script": script}), &script)
 }
@@ -21,7 +25,7 @@ pub(crate) fn completion(shell: Shell) -> anyhow::Result<()> {
 pub(crate) fn pages(folder: &Path) -> anyhow::Result<()> {
     let name = folder.display().to_string();
     std::fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder))
+        .and_then(|()| clap_mangen::generate_to(help::command(), folder))
         .with_context(|| name.clone())?;
     output::tell(&json!({"folder": name}), format!("man {name}/podium.1"))
 }

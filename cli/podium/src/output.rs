@@ -14,10 +14,12 @@ static FORMAT: OnceLock<Format> = OnceLock::new();
 /// For whom a result is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// JSON.
     Json,
+    /// YAML, with the same fields as JSON.
+    Yaml,
 }
 
 /// Said once, before the command runs.
@@ -26,27 +28,49 @@ pub(crate) fn choose(format: Format) {
 }
 
 /// Whether a program reads.
-pub(crate) fn is_json() -> bool {
-    FORMAT.get() == Some(&Format::Json)
+pub(crate) fn is_structured() -> bool {
+    matches!(FORMAT.get(), Some(Format::Json | Format::Yaml))
 }
 
 /// Prints a command's result, in the form that was asked for. A command calls it once.
 pub(crate) fn tell(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> {
-    let text = if is_json() { format!("{value:#}") } else { harmless(words.as_ref()) };
+    let text = match FORMAT.get() {
+        Some(Format::Json) => format!("{value:#}"),
+        Some(Format::Yaml) => serde_saphyr::to_string(value)?,
+        Some(Format::Text) | None => harmless(words.as_ref()),
+    };
     lines(&mut std::io::stdout().lock(), text.lines()).map(drop)
 }
 
 /// Prints lines of a log, for programs each as `{"line": …}`. False if nobody reads any more.
 pub(crate) fn log<'a>(said: impl IntoIterator<Item = &'a str>) -> anyhow::Result<bool> {
     let mut out = std::io::stdout().lock();
-    if !is_json() {
+    if !is_structured() {
         if out.is_terminal() {
             return lines(&mut out, said.into_iter().map(harmless));
         }
         return lines(&mut out, said);
     }
-    let line = |line: &str| serde_json::json!({"line": line.trim_end()}).to_string();
+    // JSON is YAML's flow style, so a dash makes each line an item of one list.
+    let item = if FORMAT.get() == Some(&Format::Yaml) { "- " } else { "" };
+    let line = |line: &str| format!("{item}{}", serde_json::json!({"line": line.trim_end()}));
     lines(&mut out, said.into_iter().map(line))
+}
+
+/// Aligns rows under a header. An empty cell is shown as `-`.
+pub(crate) fn table<'a, const N: usize>(
+    header: [&'a str; N],
+    rows: impl Iterator<Item = [&'a str; N]>,
+) -> String {
+    let rows = rows.map(|row| row.map(|cell| if cell.is_empty() { "-" } else { cell }));
+    let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
+    let widths: [usize; N] =
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let line = |row: &[&str; N]| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
+        format!("{}\n", cells.collect::<String>().trim_end())
+    };
+    rows.iter().map(line).collect()
 }
 
 /// Without what a terminal would obey: tenants write some of what is shown.

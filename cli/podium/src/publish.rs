@@ -29,18 +29,18 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 /// What a release is made of.
 #[derive(Debug, Args)]
 pub(crate) struct Release {
-    /// A folder that does not exist yet.
+    /// Directory to create.
     out: PathBuf,
-    /// An image's folder, once for each kind of hardware; `image` in the folder of `--dir` if left out.
+    /// OS image directory, one per hardware type. Defaults to `image` under `--dir`.
     #[arg(long, value_name = "FOLDER")]
     image: Vec<PathBuf>,
-    /// The checkout that they were built from.
+    /// Source checkout that the images were built from.
     #[arg(long, default_value = ".", value_name = "FOLDER")]
     project: PathBuf,
-    /// Where the folder will be on the web; with it, there is a file for the channel of clusters.
+    /// Public URL of the release directory. Adds an upgrade channel file.
     #[arg(long)]
     url: Option<String>,
-    /// Sign with a key that nobody keeps, instead of the one that `PODIUM_RELEASE_KEY` holds or names. For trying only.
+    /// Sign with a temporary key instead of `$PODIUM_RELEASE_KEY`. For testing only.
     #[arg(long)]
     throw_away_key: bool,
 }
@@ -48,18 +48,18 @@ pub(crate) struct Release {
 /// What goes into a bundle.
 #[derive(Debug, Args)]
 pub(crate) struct Bundle {
-    /// A folder that does not exist yet.
+    /// Directory to create.
     out: PathBuf,
-    /// A file with manifests: it goes along, and so do the images of its pods; may be given more than once.
+    /// Manifest file to include, with the images of its pods. Repeatable.
     #[arg(long, value_name = "FILE")]
     apply: Vec<PathBuf>,
-    /// One more image, which no pod in them names; may be given more than once.
+    /// Additional container image. Repeatable.
     #[arg(long, value_name = "IMAGE")]
     also: Vec<String>,
-    /// A file as `docker save` writes it: images that it has are taken from there, not from their registry; may be given more than once.
+    /// `docker save` archive to take images from instead of their registry. Repeatable.
     #[arg(long, value_name = "ARCHIVE")]
     from: Vec<PathBuf>,
-    /// The folder of the operating system's image; `image` in the folder of `--dir` if left out.
+    /// OS image directory. Defaults to `image` under `--dir`.
     #[arg(long, value_name = "FOLDER")]
     image: Option<PathBuf>,
 }

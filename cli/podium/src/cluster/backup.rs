@@ -36,17 +36,17 @@ const WORKER_PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Give the cluster the key of its backups; the file is made if it is not there.
+    /// Set the backup encryption key, creating the key file if needed.
     Key(GiveKey),
-    /// Take a backup into one file.
+    /// Save a backup to a file.
     Save(Save),
-    /// Have everything done now that the BackupPlan asks for, and wait for it.
+    /// Run the BackupPlan now and wait for it.
     Now(Where),
-    /// Show the backups in a bucket or a file.
+    /// List the backups in a bucket or file.
     List(Source),
-    /// Read a backup whole and check it, as a rehearsal does.
+    /// Read an entire backup and verify it.
     Check(Source),
-    /// Get the copy of the state that a worker keeps; it needs no voter.
+    /// Download a worker's backup of the cluster state. Works without any voter.
     Fetch(Fetch),
     /// Let a restored cluster use the original cluster's NFS and CSI volumes and addresses. Stop that cluster first.
     TakeOver(Where),
@@ -55,9 +55,9 @@ pub(crate) enum Command {
 /// Which key.
 #[derive(Debug, Args)]
 pub(crate) struct GiveKey {
-    /// Keep it away from the machines: without it no backup can be read.
+    /// Key file. Store it outside the cluster: backups cannot be read without it.
     file: PathBuf,
-    /// In place of another. Backups of that one stay where they are, and are not pruned any more.
+    /// Replace the current key. Its backups are kept and no longer pruned.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub(crate) struct GiveKey {
 /// Where to.
 #[derive(Debug, Args)]
 pub(crate) struct Save {
-    /// It is written when the backup is whole, and has been checked.
+    /// Output file, written once the backup is complete and verified.
     file: PathBuf,
     #[command(flatten)]
     key: KeyFile,
@@ -78,9 +78,9 @@ pub(crate) struct Save {
 /// From which worker, and where to.
 #[derive(Debug, Args)]
 pub(crate) struct Fetch {
-    /// It is written when the copy is whole, and has been checked.
+    /// Output file, written once the backup is complete and verified.
     file: PathBuf,
-    /// The worker, as `10.0.2.14`.
+    /// Address of the worker, such as `10.0.2.14`.
     #[arg(long, value_name = "ADDRESS", value_parser = socket::<{ wire::COPY_PORT }>)]
     from: SocketAddr,
     #[command(flatten)]

@@ -18,11 +18,13 @@ use crate::output;
 pub(crate) struct Options {
     #[command(flatten)]
     at: Where,
-    /// Which machines; all if left out.
+    /// Machine names. Defaults to all.
     machines: Vec<String>,
-    /// Only what came from pods of this namespace, or went to them.
+    /// Show only packets from or to pods in this namespace.
     #[arg(long, short)]
     namespace: Option<String>,
+    #[command(flatten)]
+    _all: super::AllNamespaces,
 }
 
 /// Prints them, the latest first.

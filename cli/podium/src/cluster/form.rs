@@ -18,10 +18,10 @@ use crate::{output, progress};
 /// Which machines.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The machine config that the machines have.
+    /// Machine config that the machines booted with.
     #[arg(long)]
     config: PathBuf,
-    /// Where the machines are, all of them that shall form the cluster: `10.0.2.11`, or `10.0.2.11:6444`.
+    /// Addresses of all initial machines: `10.0.2.11` or `10.0.2.11:6444`.
     #[arg(required = true, value_parser = socket::<PORT>)]
     machines: Vec<SocketAddr>,
 }

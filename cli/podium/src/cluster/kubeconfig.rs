@@ -17,13 +17,13 @@ const ANNOUNCEMENTS: &str = "/apis/podium.dev/v1/announcements";
 /// Of which cluster, and where to.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Put it into your kubeconfig as the context `NAME`, and make that the current one.
+    /// Merge it into your kubeconfig as the context `NAME`, and switch to that context.
     #[arg(long, group = "edit")]
     merge: bool,
-    /// Take it out of your kubeconfig again; the cluster is not asked.
+    /// Remove the context from your kubeconfig, without contacting the cluster.
     #[arg(long, group = "edit")]
     remove: bool,
-    /// Your kubeconfig; the first of `$KUBECONFIG`, or `~/.kube/config`, if left out.
+    /// Kubeconfig to modify. Defaults to the first file in `$KUBECONFIG`, or `~/.kube/config`.
     #[arg(long, value_name = "FILE", requires = "edit")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]

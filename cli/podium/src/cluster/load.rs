@@ -30,10 +30,10 @@ const LIMIT: Duration = Duration::from_secs(1800);
 /// What to load. Without any: what is loaded.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Image names, which are pulled on this host; files of `docker save` and OCI archives, `-` for standard input; folders with an OCI layout, or of `podium bundle`.
+    /// Image names (pulled on this host), `docker save` or OCI archives, `-` for standard input, OCI layout directories or bundles.
     #[arg(value_name = "IMAGE|ARCHIVE")]
     archives: Vec<PathBuf>,
-    /// What the only image is to be called, instead of what its archive says.
+    /// Load a single image under this name.
     #[arg(long = "as", value_name = "IMAGE", requires = "archives")]
     called: Option<String>,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct Options {
 /// What to let go.
 #[derive(Debug, Args)]
 pub(crate) struct Unload {
-    /// As a pod names it.
+    /// Image name, as in a pod spec.
     image: String,
     #[command(flatten)]
     on: Machines,
@@ -51,7 +51,7 @@ pub(crate) struct Unload {
 
 #[derive(Debug, Args)]
 struct Machines {
-    /// Only these machines, with commas between them; all if left out.
+    /// Comma-separated machine names. Defaults to all.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     machines: Vec<String>,
     #[command(flatten)]

@@ -24,26 +24,35 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct Options {
     #[command(flatten)]
     at: Where,
-    /// Which machine; a rig's first, or a cluster's only one, if left out.
+    /// Machine name. Defaults to a local cluster's first machine, or a cluster's only machine.
     machine: Option<String>,
-    /// Which of its boots: 0 is the last one, -1 the one before it.
+    /// Boot to show: 0 is the latest, -1 the previous one.
     #[arg(long, allow_negative_numbers = true)]
     boot: Option<i32>,
-    /// Go on as the machine says more.
+    /// Stream new lines.
     #[arg(long, short)]
     follow: bool,
-    /// The log of this pod instead, also if it was deleted within the last day.
+    /// Start with only this many of the most recent lines.
+    #[arg(long, value_name = "LINES")]
+    tail: Option<u32>,
+    /// Print this pod's log instead. Logs are kept for a day after a pod is deleted.
     #[arg(long, conflicts_with_all = ["machine", "boot", "follow"])]
     pod: Option<String>,
-    /// The pod's namespace; the context's if left out.
+    /// Namespace of the pod. Defaults to the context's.
     #[arg(long, short, requires = "pod")]
     namespace: Option<String>,
-    /// Which of the pod's containers, if it has several.
+    /// Container name, if the pod has several.
     #[arg(long, short, requires = "pod")]
     container: Option<String>,
-    /// The pod that was deleted, although there is a new one of its name.
+    /// Select the deleted pod even if a new pod has its name.
     #[arg(long, requires = "pod")]
     deleted: bool,
+}
+
+impl Options {
+    fn tail_parameter(&self) -> String {
+        self.tail.map(|lines| format!("&tailLines={lines}")).unwrap_or_default()
+    }
 }
 
 /// Prints them.
@@ -56,7 +65,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let index = machine.as_deref().and_then(|name| parse_machine(name).ok());
     let console = rig.zip(index).map(|(rig, index)| rig.machine(index).join("console.log"));
     if let Some(console) = console.filter(|file| options.boot.is_none() && file.exists()) {
-        return show_console(&console, options.follow);
+        return show_console(&console, options.follow, options.tail);
     }
     let api = options.at.api(dir)?;
     ask(&api, &machine.map_or_else(|| only_machine(&api), Ok)?, options)
@@ -66,9 +75,9 @@ fn show_pod(api: &Api, pod: &str, options: &Options) -> anyhow::Result<()> {
     let Options { namespace, container, deleted, .. } = options;
     let namespace = escaped(namespace.as_deref().unwrap_or(api.namespace()));
     let container = container.as_ref().map(|it| format!("&container={}", escaped(it)));
-    let container = container.unwrap_or_default();
+    let (container, tail) = (container.unwrap_or_default(), options.tail_parameter());
     let path = format!("/api/v1/namespaces/{namespace}/pods/{}/log", escaped(pod));
-    let ask = |deleted: bool| api.get(&format!("{path}?deleted={deleted}{container}"));
+    let ask = |deleted: bool| api.get(&format!("{path}?deleted={deleted}{container}{tail}"));
     let mut answer = ask(*deleted)?;
     if answer.status == 404 && !deleted {
         answer = ask(true)?;
@@ -76,10 +85,12 @@ fn show_pod(api: &Api, pod: &str, options: &Options) -> anyhow::Result<()> {
     output::log(api::text(&answer)?.lines()).map(drop)
 }
 
-fn show_console(path: &Path, follow: bool) -> anyhow::Result<()> {
+fn show_console(path: &Path, follow: bool, mut tail: Option<u32>) -> anyhow::Result<()> {
     let mut console = Console::open(path);
     let show = || {
-        let is_read = output::log(console.lines().iter().map(String::as_str))?;
+        let lines = console.lines();
+        let skipped = tail.take().map_or(0, |tail| lines.len().saturating_sub(tail as usize));
+        let is_read = output::log(lines.iter().skip(skipped).map(String::as_str))?;
         Ok((!is_read || !follow).then_some(()))
     };
     progress::until(Duration::MAX, PAUSE, show).map(drop)
@@ -95,7 +106,8 @@ fn only_machine(api: &Api) -> anyhow::Result<String> {
 
 fn ask(api: &Api, machine: &str, options: &Options) -> anyhow::Result<()> {
     let boot = options.boot.unwrap_or_default();
-    let path = format!("{MACHINES}/{}/log?boot={boot}", escaped(machine));
+    let path =
+        format!("{MACHINES}/{}/log?boot={boot}{}", escaped(machine), options.tail_parameter());
     if options.follow
         && let Ok(mut lines) = api.follow(&format!("{path}&follow=true"))?
     {

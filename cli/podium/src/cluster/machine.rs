@@ -3,6 +3,7 @@
 //! A machine that is in no cluster, or cannot open its disk, is spoken to by its address ([`waiting`]); a member by its name, through the API.
 
 mod apply;
+mod list;
 mod waiting;
 
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use crate::output;
 /// A machine of a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Machine {
-    /// Its name, as `kubectl get machines` has it.
+    /// Machine name, as shown by `podium machine list`.
     pub(crate) machine: String,
     #[command(flatten)]
     pub(crate) at: Where,
@@ -48,24 +49,31 @@ impl Machine {
 /// What to do with a machine.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the disks and network cards of a machine that waits for a config.
+    /// List machines with their status, role, address and version.
+    #[command(visible_alias = "ls")]
+    List(Where),
+    /// Stop a machine's pods gracefully and reboot it. Does not drain it or check quorum.
+    Reboot(Machine),
+    /// Stop a machine's pods gracefully and power it off. Does not drain it or check quorum.
+    Shutdown(Machine),
+    /// Show the disks and network interfaces of an unconfigured machine.
     Inspect(waiting::Address),
-    /// Give a machine that waits its first config.
+    /// Send the initial config to an unconfigured machine.
     Setup(waiting::Setup),
-    /// Let in a machine that waits: one that the cluster has booted, or whose token asks for approval.
+    /// Approve a network-booted machine, or one whose join token requires approval.
     Approve(Approve),
-    /// Print a member's config, with its secrets.
+    /// Print a machine's config, including secrets.
     Config(Machine),
-    /// Change a member's config. What cuts it off is undone by the machine itself.
+    /// Change a machine's config. The machine reverts a change that disconnects it.
     Apply(apply::Options),
-    /// Keep the config that a member tries, if `apply` cannot reach it where it is now.
+    /// Confirm a pending config when `apply` cannot reach the machine's new address.
     Confirm(Machine),
-    /// Make the key that opens encrypted disks, and print what belongs into the config.
+    /// Generate a recovery key for encrypted disks and print its config entry.
     RecoveryKey {
-        /// A file that does not exist yet. Keep it where no machine is.
+        /// Key file to create. Store it outside the cluster.
         file: PathBuf,
     },
-    /// Open the disk of a machine whose TPM does not.
+    /// Unlock an encrypted disk with the recovery key when the TPM cannot.
     Unlock(waiting::Unlock),
 }
 
@@ -74,7 +82,7 @@ pub(crate) enum Command {
 pub(crate) struct Approve {
     #[command(flatten)]
     machine: Machine,
-    /// What its console shows. Without it, whoever has that name on the network now gets the cluster's token.
+    /// Fingerprint shown on the machine's console. If omitted, any machine that currently claims the name receives the cluster's token.
     #[arg(long)]
     fingerprint: Option<String>,
 }
@@ -91,13 +99,13 @@ pub(crate) struct Reset {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Forgotten {
-    /// The images of containers; it stays a member.
+    /// Delete container images and reboot. The machine stays in the cluster.
     #[arg(long)]
     images: bool,
-    /// Who it is, its config, and all that pods have written; Podium stays installed.
+    /// Erase the machine's identity, config and all pod data. Podium stays installed.
     #[arg(long)]
     state: bool,
-    /// That, and Podium: its disk is blank afterwards.
+    /// Erase the entire disk, including Podium.
     #[arg(long)]
     all: bool,
 }
@@ -105,6 +113,9 @@ struct Forgotten {
 /// Runs one of the commands.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
+        Command::List(at) => list::run(dir, &at),
+        Command::Reboot(machine) => power(dir, &machine, "reboot", "rebooting"),
+        Command::Shutdown(machine) => power(dir, &machine, "shutdown", "shutting down"),
         Command::Inspect(address) => waiting::inspect(&address),
         Command::Setup(options) => waiting::set_up(&options),
         Command::Approve(options) => approve(dir, &options),
@@ -121,6 +132,16 @@ pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
     let text = crate::config::read_text(path)?;
     config::decode(&text).with_context(|| path.display().to_string())?;
     Ok(text)
+}
+
+fn power(dir: &Path, machine: &Machine, action: &str, doing: &str) -> anyhow::Result<()> {
+    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    ensure!(
+        text(&machine.read(&api)?, "/status/version") != "0.1.0",
+        "{name} runs Podium 0.1.0, which does not support remote {action}: upgrade it first"
+    );
+    api.send("POST", &format!("{}/reset?what={action}", machine.path()), &Value::Null)?;
+    output::tell(&json!({"machine": name, "action": action}), format!("{name} is {doing}"))
 }
 
 fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Result<()> {

@@ -17,10 +17,10 @@ pub(crate) struct Options {
     /// The cluster's name.
     #[arg(long, default_value = rig::DEFAULT, value_parser = cluster_name)]
     name: String,
-    /// How many machines must see each other before they form the cluster.
+    /// Number of machines required to bootstrap the cluster.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     expect: u32,
-    /// The folder to make; `clusters/<name>` in the folder of `--dir` if left out.
+    /// Directory to create. Defaults to `clusters/<name>` under `--dir`.
     #[arg(long)]
     out: Option<PathBuf>,
 }

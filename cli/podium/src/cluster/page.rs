@@ -17,10 +17,10 @@ use super::objects::text;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// For how long the link is good.
+    /// Lifetime of the link.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=720))]
     minutes: u32,
-    /// Open it in a browser, too. Other users of this computer can see that browser's command line.
+    /// Also open the link in a browser. Other users of this computer can see it in the browser's command line.
     #[arg(long)]
     open: bool,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let link = link(&api.url(), text(&given, "/pass"), api.namespace());
     let (user, ends) = (text(&given, "/user"), text(&given, "/ends"));
     output::tell(&json!({"link": link, "user": user, "ends": ends}), &link)?;
-    if !output::is_json() {
+    if !output::is_structured() {
         let (user, minutes) = (output::harmless(user), options.minutes);
         progress::note(format!(
             "Whoever has this link sees the page as {user} for {minutes} min, and can change nothing."

@@ -23,11 +23,11 @@ const NAMES_AFTER_API: u32 = 9;
 /// From where to where.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The pod that connects.
+    /// Client pod.
     pod: String,
-    /// What it connects to, as it would write it: `web`, `web.shop`, `web.shop:80`; all ports if none is named.
+    /// Service as the pod would address it: `web`, `web.shop` or `web.shop:80`. Without a port, all ports are checked.
     service: String,
-    /// Of the pod; the context's if left out.
+    /// Namespace of the pod. Defaults to the context's.
     #[arg(long, short)]
     namespace: Option<String>,
     #[command(flatten)]

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub(crate) struct Options {
     #[command(flatten)]
     at: Where,
-    /// The machines that are lost: all voters that do not answer. Without it, only says who they are.
+    /// Comma-separated names of all unreachable voters. If omitted, they are only listed.
     #[arg(long, value_delimiter = ',')]
     lost: Vec<String>,
 }

@@ -29,27 +29,28 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum What {
-    /// Show which keys the cluster has, and until when.
+    /// List the cluster's keys and their expiry.
     Status(Where),
-    /// Give the cluster another certificate authority, and renew your kubeconfig.
+    /// Rotate the certificate authority (CA) and update your kubeconfig.
+    #[command(visible_alias = "ca")]
     Authority(Authority),
-    /// Have tokens of ServiceAccounts signed by another key.
+    /// Rotate the ServiceAccount token signing key.
     Tokens(Tokens),
-    /// Put another key in the place of the administrator's, and revoke that.
+    /// Replace the admin key and revoke the old one.
     Admin(admin::Options),
-    /// Have each voter encrypt the state on its disk with another key.
+    /// Rotate the keys that encrypt cluster state at rest.
     StoreKeys(super::store_keys::Options),
-    /// Bring your kubeconfig up to the cluster's authority. For everybody, after `rotate authority`.
+    /// Update your kubeconfig to the current CA. Every user runs this after `rotate authority`.
     Kubeconfig(Where),
 }
 
 /// How the old authority ends.
 #[derive(Debug, Args)]
 pub(crate) struct Authority {
-    /// For so many days the old authority is trusted beside the new one.
+    /// Days for which the old CA remains trusted.
     #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(..=3650))]
     overlap: u32,
-    /// After a theft: drop the old one at once, and with it the certificates of all people.
+    /// After a compromise: distrust the old CA immediately, which invalidates all user certificates.
     #[arg(long, conflicts_with = "overlap")]
     now: bool,
     #[command(flatten)]
@@ -59,7 +60,7 @@ pub(crate) struct Authority {
 /// How the old tokens end.
 #[derive(Debug, Args)]
 pub(crate) struct Tokens {
-    /// After a theft: end all tokens and passes at once. Pods get others within seconds.
+    /// After a compromise: invalidate all tokens and dashboard sessions immediately. Pods get new tokens within seconds.
     #[arg(long)]
     now: bool,
     #[command(flatten)]

@@ -18,7 +18,7 @@ use crate::{output, progress};
 /// Of which cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// End with exit code 6 unless every node is Ready.
+    /// Exit with code 6 unless every node is Ready.
     #[arg(long)]
     check: bool,
     #[command(flatten)]

@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Options of `podium rotate store-keys`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Also on machines that have no key yet, because the version before could not read their state. They cannot go back to it then.
+    /// Also start encrypting on machines whose previous version cannot read encrypted state. This prevents a rollback to that version.
     #[arg(long)]
     begin: bool,
     #[command(flatten)]

@@ -28,20 +28,20 @@ const TOKENS: &str = "/apis/podium.dev/v1/jointokens";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a token, and print it; or a machine's config with it.
+    /// Create a join token and print it, alone or in a machine config.
     Create(New),
-    /// Show the tokens, how they stand, and how many machines have come by each.
+    /// List join tokens with their status and use count.
     List(Where),
-    /// Have a token admit nobody any more; machines that are in stay. `founding` is that of the cluster's first config.
+    /// Revoke a join token. Joined machines stay. The token in the cluster's initial config is named `founding`.
     Revoke(Token),
-    /// Have a token admit again: also whoever has kept it, on a disk that was removed too.
+    /// Reactivate a join token for anyone who has it, including on a removed disk.
     Renew(Renewal),
 }
 
 /// A token that there is.
 #[derive(Debug, Args)]
 pub(crate) struct Token {
-    /// Its name, as `podium token list` has it.
+    /// Token name, as shown by `podium token list`.
     token: String,
     #[command(flatten)]
     at: Where,
@@ -50,14 +50,14 @@ pub(crate) struct Token {
 /// A token that there is to be.
 #[derive(Debug, Args)]
 pub(crate) struct New {
-    /// What it is called; the cluster chooses if left out.
+    /// Token name. Generated if omitted.
     token: Option<String>,
     #[command(flatten)]
     terms: Terms,
-    /// What its machines may become. A voter gets all of the cluster's state.
+    /// Highest role that the machines can take. A voter stores all cluster state.
     #[arg(long, value_enum, default_value_t = Right::Worker)]
     right: Right,
-    /// A config of the cluster, as `worker.yaml`: it is printed with the token in it, for a machine that only joins.
+    /// Print this machine config, such as `worker.yaml`, as a join-only config with the new token.
     #[arg(long)]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -76,13 +76,13 @@ pub(crate) struct Renewal {
 /// Whom a token admits from now on.
 #[derive(Debug, Args)]
 struct Terms {
-    /// For how long, as 30m, 12h or 7d; 0s for ever.
+    /// Lifetime, such as 30m, 12h or 7d. 0s never expires.
     #[arg(long, default_value = "24h", value_parser = rig::duration)]
     ttl: Duration,
-    /// So many machines; 0 for any number.
+    /// Number of machines that can join. 0 is unlimited.
     #[arg(long, default_value_t = 1)]
     uses: u32,
-    /// Each waits for `podium machine approve`.
+    /// Require `podium machine approve` for each machine.
     #[arg(long)]
     approval: bool,
 }

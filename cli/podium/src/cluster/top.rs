@@ -20,16 +20,18 @@ mod sight;
 /// What to show.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Only its pods and troubles; those of all namespaces if left out, or the context's if you may not see all.
+    /// Show only this namespace. Defaults to all namespaces, or the context's if you cannot list all.
     #[arg(long, short)]
     namespace: Option<String>,
-    /// What comes first, behind what is not well.
+    #[command(flatten)]
+    _all: super::AllNamespaces,
+    /// Sort key. Unhealthy objects are always listed first.
     #[arg(long, value_enum, default_value = "cpu")]
     sort: Order,
-    /// Seconds between two looks.
+    /// Refresh interval in seconds.
     #[arg(long, default_value_t = 2, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
-    /// Print it once, also on a terminal.
+    /// Print once and exit, even on a terminal.
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -43,7 +45,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let is_watched = std::io::stdout().is_terminal()
         && std::io::stdin().is_terminal()
         && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
-    if is_watched && !options.once && !output::is_json() {
+    if is_watched && !options.once && !output::is_structured() {
         let look = move || Sight::read(&api, namespace.as_deref());
         return live::show(sight, options.sort, Duration::from_secs(options.interval), look);
     }

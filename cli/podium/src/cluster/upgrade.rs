@@ -36,37 +36,37 @@ const LOOK: Duration = Duration::from_secs(1);
 /// What the machines are to run. Without any of it: how far they are.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The image's file; beside it may be its signature, with the same name and `.sig`.
+    /// OS image file. Its signature is read from `FILE.sig` if that exists.
     #[arg(conflicts_with_all = ["url", "image", "apply", "back"])]
     file: Option<PathBuf>,
-    /// Where the machines find the image, by https.
+    /// HTTPS URL from which machines download the image.
     #[arg(long, requires = "digest", conflicts_with_all = ["image", "apply", "back"])]
     url: Option<String>,
-    /// What is at the URL: `sha256:…`.
+    /// Digest of the image at `--url`: `sha256:…`.
     #[arg(long, requires = "url")]
     digest: Option<String>,
-    /// Where the machines find the image in a registry: `registry.example/podium:0.2.0@sha256:…`.
+    /// Registry reference of the image: `registry.example/podium:0.2.0@sha256:…`.
     #[arg(long, conflicts_with_all = ["apply", "back"])]
     image: Option<String>,
-    /// Its version, if the name does not say it: `0.2.0`.
+    /// Version of the image, if its URL or reference does not contain it.
     #[arg(long)]
     release: Option<String>,
-    /// The signature of an image that is elsewhere, in base64.
+    /// Base64 signature for `--url` or `--image`.
     #[arg(long)]
     signature: Option<String>,
-    /// Only put it on the machines, to be booted later.
+    /// Stage the image on all machines without rebooting.
     #[arg(long)]
     stage: bool,
-    /// Boot what was staged.
+    /// Reboot into the staged image.
     #[arg(long, conflicts_with = "back")]
     apply: bool,
-    /// Go back to the version before.
-    #[arg(long)]
+    /// Roll back to the previous image.
+    #[arg(long, visible_alias = "rollback")]
     back: bool,
-    /// How many machines may be away at once; of those that keep the cluster's state always one.
+    /// Maximum number of machines down at once. Voters always reboot one at a time.
     #[arg(long)]
     max_unavailable: Option<u16>,
-    /// Do not wait until it is done.
+    /// Return without waiting for completion.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -331,6 +331,7 @@ fn draw(object: Option<&Value>, machines: &[Value]) -> String {
         let version = version.unwrap_or(text(machine, "/status/version"));
         let other = match os("other/version") {
             "" => String::new(),
+            other if other == version => "another build in the other slot".to_owned(),
             other => format!("{other} in the other slot"),
         };
         let phase = match os("phase") {

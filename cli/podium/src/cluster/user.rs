@@ -23,18 +23,18 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Let a person in, and print their kubeconfig.
+    /// Add a user and print their kubeconfig.
     Add(New),
-    /// Show who is let in, and what they may do.
+    /// List users and their roles.
     List(Where),
-    /// End a person's access at once, open connections too.
+    /// Revoke a user's access immediately, including open connections.
     Remove(Person),
 }
 
 /// A person that there is.
 #[derive(Debug, Args)]
 pub(crate) struct Person {
-    /// The person's name.
+    /// User name.
     #[arg(value_parser = user_name)]
     user: String,
     #[command(flatten)]
@@ -46,13 +46,13 @@ pub(crate) struct Person {
 pub(crate) struct New {
     #[command(flatten)]
     person: Person,
-    /// What they may do: view, edit, admin, cluster-admin, or a ClusterRole of yours. May be given several times.
+    /// ClusterRole to grant: view, edit, admin, cluster-admin or a custom one. Repeatable.
     #[arg(long = "role", required = true)]
     roles: Vec<String>,
-    /// Where they may do it; in the whole cluster if left out. May be given several times.
+    /// Namespace in which to grant the roles. Repeatable. Defaults to cluster-wide.
     #[arg(long = "namespace")]
     namespaces: Vec<String>,
-    /// Where the kubeconfig goes; it is printed if left out.
+    /// Write the kubeconfig to this file instead of printing it.
     #[arg(long)]
     out: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! `podium volumes`: where the copies of replicated volumes are, which are behind, and what it would cost to lose each machine now.
+//! `podium volumes`: all PersistentVolumes; where the copies of replicated volumes are, which are behind, and what it would cost to lose each machine now.
 //!
 //! It reads the ReplicatedVolumes and the Nodes, and asks no machine. Giving up what only a lost machine has is in [`loss`].
 
@@ -21,6 +21,7 @@ use crate::connect::{Api, Where};
 use crate::output;
 
 mod loss;
+mod persistent;
 
 const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 
@@ -36,7 +37,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Have a closed volume go on from a stale copy, and give up what was written since.
+    /// Destructive: recover an unavailable volume from a stale replica, discarding newer writes.
     AcceptLoss(loss::Options),
 }
 
@@ -45,9 +46,13 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(Command::AcceptLoss(options)) = &options.command {
         return loss::run(dir, options);
     }
-    let state = State::read(&options.at.api(dir)?)?;
+    let api = options.at.api(dir)?;
+    let (state, (all, table)) = (State::read(&api)?, persistent::list(&api)?);
     let survey = state.survey();
-    output::tell(&json!(survey), draw(&survey, Timestamp::now()))
+    let mut value = json!(survey);
+    value["persistentVolumes"] = all;
+    let heading = if survey.volumes.is_empty() { "" } else { "\nReplicated volumes:\n" };
+    output::tell(&value, table + heading + &draw(&survey, Timestamp::now()))
 }
 
 /// What the cluster has said.
@@ -160,9 +165,6 @@ impl State {
 }
 
 fn draw(Survey { volumes, machines }: &Survey<'_>, now: Timestamp) -> String {
-    if volumes.is_empty() {
-        return "There is no volume of the class `replicated`.".to_owned();
-    }
     let mut out: String = volumes.iter().map(|volume| volume.draw(now)).collect();
     if !machines.is_empty() {
         out += "\nIf a machine were lost now:\n";

@@ -17,7 +17,7 @@ const SYSTEM: &str = "kube-system";
 /// The worst first.
 const SEVERITIES: [&str; 4] = ["Critical", "Warning", "Waiting", "Fine"];
 /// What a name alone may be of.
-const GUESSES: [&str; 9] = [
+const GUESSES: [&str; 12] = [
     "deployment",
     "statefulset",
     "daemonset",
@@ -25,15 +25,22 @@ const GUESSES: [&str; 9] = [
     "job",
     "pod",
     "service",
+    "ingress",
+    "gateway",
+    "httproute",
     "persistentvolumeclaim",
     "node",
 ];
-/// kubectl's short names.
-const SHORT: [(&str, &str); 12] = [
+/// kubectl's short names, and names that are not a kind plus `s`.
+const SHORT: [(&str, &str); 16] = [
     ("cj", "cronjob"),
     ("claim", "persistentvolumeclaim"),
     ("deploy", "deployment"),
     ("ds", "daemonset"),
+    ("gtw", "gateway"),
+    ("ing", "ingress"),
+    ("ingress", "ingress"),
+    ("ingresses", "ingress"),
     ("no", "node"),
     ("ns", "namespace"),
     ("po", "pod"),
@@ -57,12 +64,14 @@ const OF_THE_CLUSTER: [&str; 8] = [
 /// About what.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// `KIND/NAME`, `KIND NAME`, a name alone, `upgrade`, `voters`, `controllers` or `pod-network`; all that is wrong if left out.
-    #[arg(value_name = "OBJECT", num_args = 0..=2)]
+    /// `KIND/NAME`, `KIND NAME`, `NAME`, `upgrade`, `voters`, `controllers` or `pod-network`. If omitted, all problems are listed.
+    #[arg(value_name = "OBJECT", num_args = 0..=2, conflicts_with = "all-namespaces")]
     about: Vec<String>,
-    /// Of the object; the context's if left out. Without an object: only this one.
+    /// Namespace of the object (defaults to the context's). Without an object, list only this namespace's problems.
     #[arg(long, short)]
     namespace: Option<String>,
+    #[command(flatten)]
+    _all: super::AllNamespaces,
     #[command(flatten)]
     at: Where,
 }
@@ -200,6 +209,7 @@ mod tests {
         for (line, expected) in [
             ("deploy/web", "shop/troubles/deployment.web"),
             ("Deployments.apps web", "shop/troubles/deployment.web"),
+            ("ingresses/web", "shop/troubles/ingress.web"),
             ("ds logs", "shop/troubles/daemonset.logs"),
             ("nodes/n2", "kube-system/troubles/node.n2"),
             ("ns old", "old/troubles/namespace.old"),

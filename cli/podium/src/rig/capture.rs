@@ -22,12 +22,12 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Options {
     #[command(flatten)]
     name: Name,
-    /// Between whom: machines, or `host`; everybody if left out.
+    /// Machine names or `host`. Defaults to all traffic.
     between: Vec<End>,
-    /// The file to write, in libpcap's format.
+    /// Output file in pcap format.
     #[arg(long, default_value = "podium.pcap")]
     out: PathBuf,
-    /// For how long; until Ctrl-C if left out.
+    /// Capture duration. Defaults to until Ctrl-C.
     #[arg(long)]
     seconds: Option<u64>,
 }

@@ -26,108 +26,108 @@ pub(crate) struct Options {
 /// Machines are called n1, n2, n3…; `host` is the host as they see it: registry, DHCP, and the way to their API.
 #[derive(Debug, Subcommand)]
 enum Kind {
-    /// Links: nothing passes.
+    /// Drop all traffic on a link.
     Cut(Link),
-    /// Links: everything is late.
+    /// Add latency to a link.
     Delay {
         #[command(flatten)]
         link: Link,
-        /// By this much: 100ms, 2s.
+        /// Latency, such as 100ms or 2s.
         #[arg(value_parser = duration)]
         delay: Duration,
-        /// And by up to this much more, each frame by an amount of its own.
+        /// Maximum random extra latency per frame.
         #[arg(long, value_parser = duration, default_value = "0ms")]
         jitter: Duration,
     },
-    /// Links: some frames are lost.
+    /// Drop a share of the frames on a link.
     Loss(Rated),
-    /// Links: some frames come twice.
+    /// Duplicate a share of the frames on a link.
     Duplicate(Rated),
-    /// Links: some frames are overtaken by later ones.
+    /// Reorder a share of the frames on a link.
     Reorder(Rated),
-    /// Links: larger packets vanish, and nobody is told.
+    /// Silently drop packets above a size (an MTU black hole).
     Mtu {
         #[command(flatten)]
         link: Link,
-        /// The largest that passes: 1400.
+        /// Largest packet size that passes, such as 1400.
         bytes: u16,
     },
-    /// Split the machines into groups that do not reach each other: `partition n1 n2,n3`.
+    /// Partition the network into groups of machines.
     Partition {
-        /// Groups; the machines that none names are one more. The host is reached by all, unless a group names it.
+        /// Comma-separated groups. Unlisted machines form one more. All groups reach the host unless one lists `host`.
         #[arg(required = true, value_parser = group)]
         groups: Vec<Group>,
     },
-    /// Cut a machine off from the others and from the host.
+    /// Disconnect a machine from all others and from the host.
     Isolate {
         /// The machine.
         #[arg(value_parser = machine)]
         machine: u16,
     },
-    /// Make links good again: all of them, those of one machine, or those between two.
+    /// Remove link faults: all, one machine's, or those between two machines.
     Heal {
-        /// One end.
+        /// One end of the link.
         from: Option<End>,
-        /// The other.
+        /// The other end.
         to: Option<End>,
     },
-    /// Stop a machine's processors; the world goes on without it.
+    /// Pause a machine's CPUs.
     Pause(Machine),
-    /// Let a paused machine go on.
+    /// Resume a paused machine.
     Resume(Machine),
     /// Cut a machine's power.
     PowerOff(Machine),
-    /// Switch a machine on.
+    /// Power a machine on.
     PowerOn(Machine),
-    /// Cut a machine's power and switch it on again.
+    /// Power-cycle a machine.
     Reset(Machine),
-    /// Set the hardware clock that a machine finds at its next boots.
+    /// Set a machine's hardware clock for subsequent boots.
     Clock {
         /// The machine.
         #[arg(value_parser = machine)]
         machine: u16,
-        /// 1970-01-01, or 2030-01-31T12:00:00, in UTC; `now` for the rig's time.
+        /// UTC time, such as 1970-01-01 or 2030-01-31T12:00:00, or `now` for the cluster's time.
         time: String,
     },
-    /// Set the time that machines are told, and find at their next boots.
+    /// Shift the time server, and the hardware clocks for subsequent boots.
     Time {
-        /// From the host's time on: 1d, 90s, -2h; `now` for the host's time, `silent` to tell none.
+        /// Offset from the host's time, such as 1d, 90s or -2h; `now` for none; `silent` to stop responding.
         #[arg(value_parser = time, allow_hyphen_values = true)]
         time: Time,
     },
-    /// Tell one machine another time than the others, which it follows within a minute.
+    /// Skew one machine's clock. Takes effect within a minute.
     Skew {
         /// The machine.
         #[arg(value_parser = machine)]
         machine: u16,
-        /// From the rig's time on: 5m, -90s; `now` for the rig's time.
+        /// Offset from the cluster's time, such as 5m or -90s; `now` for none.
         #[arg(value_parser = offset, allow_hyphen_values = true)]
         by: i64,
     },
-    /// Make the machines' nameserver silent.
+    /// Stop the upstream DNS server from responding.
     SilentNames(Undo),
-    /// Make a machine's disk slow.
+    /// Throttle a machine's disk.
     SlowDisk {
         #[command(flatten)]
         machine: Machine,
-        /// How many reads and writes it does in a second.
+        /// I/O operations per second.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         requests: u32,
         #[command(flatten)]
         undo: Undo,
     },
-    /// Give a machine, from its next boot on, a network card for which there is no driver.
+    /// Add a network interface without a driver at the machine's next boot.
     StrangeCard {
         #[command(flatten)]
         machine: Machine,
         #[command(flatten)]
         undo: Undo,
     },
-    /// Give a machine, which must be off, a blank disk.
+    /// Destructive: replace a powered-off machine's disk with a blank one.
     ReplaceDisk(Machine),
-    /// Give every machine another address, which it learns at its next boot.
+    /// Assign every machine a new address at its next boot.
     Readdress,
-    /// Show which links are not good.
+    /// List active link faults.
     List,
 }
 
@@ -140,19 +140,19 @@ struct Machine {
 
 #[derive(Debug, Args)]
 struct Undo {
-    /// End this fault.
+    /// Remove this fault.
     #[arg(long)]
     heal: bool,
 }
 
 #[derive(Debug, Args)]
 struct Link {
-    /// One end.
+    /// One end of the link.
     from: End,
-    /// The other; `all` for every other machine.
+    /// The other end, or `all` for every other machine.
     #[arg(value_parser = other)]
     to: Other,
-    /// Only what goes from the one to the other.
+    /// Affect only traffic from FROM to TO.
     #[arg(long)]
     one_way: bool,
 }
@@ -161,7 +161,7 @@ struct Link {
 struct Rated {
     #[command(flatten)]
     link: Link,
-    /// Of all frames: 10%, 0.5%.
+    /// Share of frames, such as 10% or 0.5%.
     #[arg(value_parser = per_mille)]
     rate: u16,
 }

@@ -21,13 +21,13 @@ use crate::{cluster_name, output, progress};
 /// What to do with a snapshot.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Save a running cluster: machines, disks and network. It stands still for some seconds, and goes on.
+    /// Snapshot a cluster's machines, disks and network. Pauses it for a few seconds.
     Save(Save),
-    /// Start a cluster of another name that goes on where a saved one was; as often as wanted.
+    /// Start a new local cluster from a snapshot.
     Load(Load),
-    /// Show what is saved.
+    /// List snapshots.
     List,
-    /// Delete a snapshot. Clusters that were started from it need it no more.
+    /// Destructive: delete a snapshot. Clusters started from it are unaffected.
     Remove {
         /// Its name.
         #[arg(value_parser = cluster_name)]
@@ -53,15 +53,15 @@ pub(crate) struct Load {
     /// The snapshot's name.
     #[arg(value_parser = cluster_name)]
     snapshot: String,
-    /// The folder of the image that its machines have booted; `image` in the folder of `--dir` if left out.
+    /// Directory of the OS image that the snapshot booted. Defaults to `image` under `--dir`.
     #[arg(long)]
     image: Option<PathBuf>,
-    /// The port of 127.0.0.1 for the cluster's API, at whichever machine answers; any free one if left out.
+    /// Port on 127.0.0.1 for the API, forwarded to any available machine. 0 picks a free port.
     #[arg(long, default_value_t = 0)]
     port: u16,
     #[command(flatten)]
     network: Network,
-    /// Put the cluster into your kubeconfig, until `podium down --delete`.
+    /// Merge the cluster into your kubeconfig as the current context, until `podium down --delete`.
     #[arg(long)]
     merge: bool,
 }

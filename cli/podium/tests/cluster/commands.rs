@@ -183,3 +183,57 @@ fn config_validate_reports_problems_and_survives_closed_pipes() {
         assert_eq!(status.expect("it runs").code(), Some(code), "{words}");
     }
 }
+
+#[test]
+fn version_prints_the_client_and_each_machine() {
+    let (world, client) = (World::new(), format!("Client: {}\n", env!("CARGO_PKG_VERSION")));
+    let digest = format!("sha256:{}", "ab".repeat(32));
+    let status =
+        json!({"version": "0.1.0", "kernel": "6.12", "os": {"running": {"digest": digest}}});
+    let mut machine = world.send("GET", &format!("{MACHINES}/n1"), &Value::Null);
+    machine["status"] = status;
+    world.send("PUT", &format!("{MACHINES}/n1/status"), &machine);
+    let table = "
+MACHINE  VERSION  IMAGE                KERNEL
+n1       0.1.0    sha256:abababababab  6.12
+n2       -        -                    -
+";
+    assert_eq!(world.run("version").ok(), format!("{client}{table}"));
+    assert_eq!(world.json("version")["machines"][0]["digest"], digest);
+    assert_eq!(world.run("version --client --endpoint 127.0.0.1:1").ok(), client);
+    let unreachable = world.run("version --endpoint 127.0.0.1:1");
+    assert_eq!((unreachable.out, unreachable.code), (client, 3));
+}
+
+#[test]
+fn machines_are_listed_and_rebooted() {
+    let world = World::new();
+    let listed = world.json("machine list");
+    assert_eq!([0, 1].map(|it| &listed["machines"][it]["status"]), ["Ready", "NotReady"]);
+    let yaml = world.run("machine list -o yaml").ok();
+    assert!(yaml.starts_with("machines:\n"), "{yaml}");
+    assert_eq!(serde_saphyr::from_str::<Value>(&yaml).expect("YAML"), listed);
+    assert_eq!(world.run("machine reboot n2").ok(), "n2 is rebooting\n");
+    world.run("machine shutdown n9").fails(5, "n9");
+}
+
+#[test]
+fn volumes_lists_every_storage_class() {
+    let world = World::new();
+    assert_eq!(world.run("volumes").ok(), "No persistent volumes found.\n");
+    let spec = json!({
+        "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"], "storageClassName": "nfs",
+        "nfs": {"server": "nas", "path": "/"}, "claimRef": {"namespace": "shop", "name": "media"},
+    });
+    world.send(
+        "POST",
+        "/api/v1/persistentvolumes",
+        &json!({"metadata": {"name": "a"}, "spec": spec}),
+    );
+    assert!(world.run("volumes").ok().contains("shop/media  1Gi       nfs"));
+    let listed = world.json("volumes");
+    assert_eq!(
+        (&listed["persistentVolumes"][0]["name"], &listed["volumes"]),
+        (&json!("a"), &json!([]))
+    );
+}

@@ -43,10 +43,10 @@ const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, beca
 pub(crate) struct Options {
     #[command(flatten)]
     source: Source,
-    /// Which machine gets the volumes of one that there was, as `n1=rack4`; by the room that they have if left out.
+    /// Restore an old machine's volumes onto a new one, such as `n1=rack4`. By default, volumes are placed by free space.
     #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = pair)]
     place: Vec<(String, String)>,
-    /// Give these up, because they are damaged in the backup: their claims are Lost afterwards.
+    /// Skip these damaged volumes. Their claims become Lost.
     #[arg(long, value_name = "HANDLES", value_delimiter = ',')]
     without_volumes: Vec<String>,
     /// Use the original cluster's NFS and CSI volumes and announce its addresses. That cluster must be stopped.

@@ -10,12 +10,12 @@ use podium_client::exit::Exit;
 use podium_tls::{Proxy, Trust};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
-const HEADING: &str = "Which bucket";
+const HEADING: &str = "S3 options";
 
 /// The key.
 #[derive(Debug, Args)]
 pub(crate) struct KeyFile {
-    /// The file of `podium backup key`.
+    /// Key file from `podium backup key`.
     #[arg(long, value_name = "FILE", default_value = "backup.key")]
     key: PathBuf,
 }
@@ -26,18 +26,18 @@ pub(crate) struct Source {
     /// A file, or `s3://BUCKET/PREFIX` with `$AWS_ACCESS_KEY_ID` and `$AWS_SECRET_ACCESS_KEY`.
     #[arg(value_name = "SOURCE")]
     from: String,
-    /// One by its name; the latest if left out.
+    /// Backup name. Defaults to the latest.
     #[arg(long, value_name = "NAME")]
     pub(super) backup: Option<String>,
     #[command(flatten)]
     key: KeyFile,
-    /// As `spec.s3.endpoint` of the BackupPlan. `$SSL_CERT_FILE` names its authority, if that is not public.
+    /// S3 endpoint, as in the BackupPlan's `spec.s3.endpoint`. Set `$SSL_CERT_FILE` for a private CA.
     #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL", help_heading = HEADING)]
     s3_endpoint: Option<String>,
-    /// As `spec.s3.region`.
+    /// S3 region, as in `spec.s3.region`.
     #[arg(long, value_name = "REGION", env = "AWS_REGION", default_value = "us-east-1", help_heading = HEADING)]
     s3_region: String,
-    /// As `spec.s3.virtualHosted`.
+    /// Use virtual-hosted-style URLs, as in `spec.s3.virtualHosted`.
     #[arg(long, help_heading = HEADING)]
     s3_virtual_hosted: bool,
 }

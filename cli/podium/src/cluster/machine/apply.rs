@@ -24,16 +24,16 @@ const LOOK: Duration = Duration::from_secs(1);
 pub(crate) struct Options {
     #[command(flatten)]
     machine: Machine,
-    /// The new config.
+    /// New machine config file.
     #[arg(long, short)]
     file: PathBuf,
-    /// Only say what would change, or why not.
+    /// Validate the config and show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// After so many seconds the machine goes back, unless it was seen to work.
+    /// Seconds after which the machine reverts an unconfirmed config.
     #[arg(long, default_value_t = 40)]
     timeout: u64,
-    /// Keep it although the machine reaches less than before: no router, no resolver, a mirror that is down.
+    /// Keep the config even if a router, DNS server or registry mirror becomes unreachable.
     #[arg(long)]
     force: bool,
 }

@@ -20,7 +20,7 @@ use crate::{output, progress, secret};
 /// Where a machine waits.
 #[derive(Debug, Args)]
 pub(crate) struct Address {
-    /// As its console shows it: `10.0.2.11`, or `10.0.2.11:6445`.
+    /// Address shown on the machine's console: `10.0.2.11` or `10.0.2.11:6445`.
     #[arg(value_parser = socket::<PORT>)]
     address: SocketAddr,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Address {
 struct Known {
     #[command(flatten)]
     at: Address,
-    /// As its console shows it. Secrets are told to no other machine.
+    /// Fingerprint shown on the machine's console. Secrets are sent only if it matches.
     #[arg(long)]
     fingerprint: String,
 }
@@ -40,13 +40,13 @@ struct Known {
 pub(crate) struct Setup {
     #[command(flatten)]
     machine: Known,
-    /// Its config.
+    /// Machine config file.
     #[arg(long, short)]
     file: PathBuf,
-    /// The image that it runs, as `podium-0.1.0.efi`: for a machine that was booted over the network, and is to install itself.
+    /// The machine's running image, such as `podium-0.2.0.efi`. Needed to install a network-booted machine.
     #[arg(long)]
     image: Option<PathBuf>,
-    /// Only say what it would do.
+    /// Show the result without applying it.
     #[arg(long)]
     dry_run: bool,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Setup {
 pub(crate) struct Unlock {
     #[command(flatten)]
     machine: Known,
-    /// The file of `podium machine recovery-key`. It is not sent: what is, opens this one disk.
+    /// Key file from `podium machine recovery-key`. Only a secret for this one disk is sent.
     #[arg(long)]
     key: PathBuf,
 }

@@ -29,7 +29,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// Where the new key goes, beside where the old one is.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A new kubeconfig with the new key. Needed if the old key is lost, and you are a cluster-admin by other means.
+    /// Write a new kubeconfig to this file. Required if the old key is lost and you authenticate as another cluster-admin.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]

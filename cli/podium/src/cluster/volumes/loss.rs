@@ -26,15 +26,15 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub(super) struct Options {
     #[command(flatten)]
     at: Where,
-    /// The claim, or the name of its volume.
+    /// Name of the PersistentVolumeClaim or its volume.
     claim: String,
-    /// The claim's namespace; that of the kubeconfig if left out.
+    /// Namespace of the claim. Defaults to the context's.
     #[arg(long, short)]
     namespace: Option<String>,
-    /// The machine whose copy is to be the volume. Without it, only says how old the copies are.
+    /// Machine whose replica to keep. If omitted, only the age of each replica is shown.
     #[arg(long, value_name = "MACHINE")]
     keep: Option<String>,
-    /// Also if that copy was catching up, and so has old and new blocks: its file system may be damaged.
+    /// Accept a partly resynchronized replica. Its file system may be corrupt.
     #[arg(long, requires = "keep")]
     even_mixed: bool,
 }

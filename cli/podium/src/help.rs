@@ -1,0 +1,93 @@
+//! Help output: commands grouped by task, examples, and suggestions for mistyped commands.
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{Command, CommandFactory as _, FromArgMatches as _};
+
+use crate::Arguments;
+
+#[cfg(test)]
+mod tests;
+
+/// Every visible top-level command, under its heading.
+const GROUPS: [(&str, &[&str]); 10] = [
+    ("Local clusters", &["up", "down", "list", "snapshot", "fault", "capture"]),
+    ("Cluster setup", &["cluster", "config", "form", "token"]),
+    (
+        "Inspection and troubleshooting",
+        &["status", "why", "top", "logs", "page", "path", "drops", "support"],
+    ),
+    ("Access", &["kubeconfig", "user", "rotate"]),
+    ("Machines", &["machine", "upgrade", "reset", "expel"]),
+    ("Control plane", &["voters", "promote", "demote", "replace", "recover"]),
+    ("Storage and backups", &["volumes", "backup", "restore"]),
+    ("Container images", &["load", "unload"]),
+    ("OS images", &["image", "bundle", "release"]),
+    ("Other commands", &["version", "completion", "man"]),
+];
+/// One command line per row. A command's help shows the first rows that begin with it.
+const EXAMPLES: &str = include_str!("help/examples.txt");
+const EXAMPLES_SHOWN: usize = 4;
+/// Destructive commands, which a user must not reach by following a suggestion.
+const NEVER_SUGGESTED: [&str; 3] = ["reset", "expel", "recover"];
+
+/// The command line with its complete help.
+pub(crate) fn command() -> Command {
+    let root = Arguments::command().mut_subcommands(|it| with_examples(it, "podium"));
+    let style = *root.get_styles().get_header();
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        template += &format!("\n{style}{heading}:{style:#}\n");
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let names = command.get_name_and_visible_aliases().join(", ");
+            template += &format!("  {names:17}{}\n", command.get_about().unwrap_or_default());
+        }
+    }
+    root.help_template(format!("{template}\n{style}Options:{style:#}\n{{options}}{{after-help}}"))
+}
+
+/// Parses a command line, including the executable's name.
+pub(crate) fn parse(
+    words: impl IntoIterator<Item = impl Into<std::ffi::OsString> + Clone>,
+) -> Result<Arguments, clap::Error> {
+    let matches = command().try_get_matches_from(words).map_err(with_safe_suggestions)?;
+    Arguments::from_arg_matches(&matches)
+}
+
+fn with_examples(command: Command, parent: &str) -> Command {
+    let path = format!("{parent} {}", command.get_name());
+    let lines: String = examples(&path).iter().map(|line| format!("\n  {line}")).collect();
+    let style = *command.get_styles().get_header();
+    let command = command.mut_subcommands(|it| with_examples(it, &path));
+    match (lines.is_empty(), parent) {
+        (false, _) => command.after_help(format!("{style}Examples:{style:#}{lines}")),
+        // `podium cluster X` is another spelling of `podium X`.
+        (true, "podium cluster") => with_examples(command, "podium"),
+        (true, _) => command,
+    }
+}
+
+fn examples(path: &str) -> Vec<&'static str> {
+    let prefix = format!("{path} ");
+    let own = EXAMPLES.lines().filter(|line| *line == path || line.starts_with(&prefix));
+    own.take(EXAMPLES_SHOWN).collect()
+}
+
+fn with_safe_suggestions(mut error: clap::Error) -> clap::Error {
+    let mut names = match error.remove(ContextKind::SuggestedSubcommand) {
+        Some(ContextValue::Strings(names)) => names,
+        _ => Vec::new(),
+    };
+    names.retain(|name| !NEVER_SUGGESTED.contains(&name.as_str()));
+    let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
+    match typed.as_deref() {
+        Some("reboot" | "restart") => names = vec!["podium machine reboot".to_owned()],
+        Some("shutdown" | "poweroff") => names = vec!["podium machine shutdown".to_owned()],
+        Some("rollback") => names = vec!["podium upgrade --rollback".to_owned()],
+        Some("machines" | "nodes") => names = vec!["podium machine list".to_owned()],
+        _ => {}
+    }
+    if !names.is_empty() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(names));
+    }
+    error
+}
