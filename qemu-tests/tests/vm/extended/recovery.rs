@@ -1,0 +1,121 @@
+//! Two of three machines are lost. One command has the third go on, and the two never make a second truth of what they had. Then one
+//! is destroyed, and a blank one gets its vote. Of five machines `podium-e2e node-replacement` shows more.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use anyhow::ensure;
+use podium_init::recovery::{LOST_PARAMETER, PATH};
+use podium_local_cluster::fault::Fault;
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, native_options};
+use serde_json::{Value, json};
+
+const ALL: [u16; 3] = [0, 1, 2];
+const SURVIVOR: u16 = 0;
+const LOST: [u16; 2] = [1, 2];
+
+const SCENARIOS: [Scenario; 4] = [
+    ("without two of three machines what is known is read, and pods go on", what_is_known_is_read),
+    ("one command makes the cluster writable again", one_command_makes_it_writable),
+    ("the lost come back together and make no second truth", the_lost_make_no_second_truth),
+    ("a blank machine votes in the place of a destroyed one", a_blank_machine_gets_the_vote),
+];
+
+fn what_is_known_is_read(rig: &mut Rig) -> anyhow::Result<()> {
+    let node = format!("spec:\n  nodeName: {}", machine_name(SURVIVOR));
+    rig.apply(&CLIENT.replace("spec:", &node))?;
+    rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
+    ensure!(rig.write(SURVIVOR, "before")?, "it is not written");
+    for machine in LOST {
+        rig.cluster.inject(&Fault::PowerOff(machine))?;
+    }
+    let warning = rig.until("the last known state", |rig| {
+        let get = ["get", "configmap", "before", "-o", "name"];
+        let output = rig.kubectl_of(SURVIVOR)?.try_run(&get, "")?;
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let warned = said.contains("Warning: this is the last known state, no leader since");
+        Ok((output.status.success() && warned).then_some(said))
+    })?;
+    println!("{}", warning.trim());
+    // kubectl would try again for a minute.
+    let refused = rig.create(SURVIVOR, "meanwhile")?;
+    let said = String::from_utf8_lossy(&refused.body).into_owned();
+    ensure!(refused.status == 503 && said.contains("nothing can be written now"), "{said}");
+    let name = rig.exec(&["nslookup", "kubernetes.default.svc.cluster.local"])?;
+    ensure!(name.split_whitespace().any(|word| word == "10.96.0.1"), "{name}");
+    Ok(())
+}
+
+fn one_command_makes_it_writable(rig: &mut Rig) -> anyhow::Result<()> {
+    let api = rig.cluster.api_of(SURVIVOR)?;
+    let survey = api.get(PATH)?.json()?;
+    ensure!(survey["missing"] == json!(LOST.map(machine_name)), "{survey}");
+    // Who names only one of them has not read what is missing.
+    let one = format!("{PATH}?{LOST_PARAMETER}={}", machine_name(LOST[0]));
+    let refused = api.session()?.request("POST", &one, &Value::Null)?;
+    ensure!(refused.status == 400, "{:?}", refused.json());
+
+    rig.recover(&[SURVIVOR])?;
+    let there = rig.written(SURVIVOR)?;
+    ensure!(there.contains("before"), "{there:?}");
+    let still = rig.exec(&["hostname"])?;
+    ensure!(still.trim() == "client", "{still}");
+    Ok(())
+}
+
+/// Clients write at both from the first moment on. Whatever is acknowledged is in the one cluster that there is.
+fn the_lost_make_no_second_truth(rig: &mut Rig) -> anyhow::Result<()> {
+    for machine in LOST {
+        rig.cluster.inject(&Fault::PowerOn(machine))?;
+    }
+    let mut acknowledged = BTreeSet::new();
+    let mut attempts = 0;
+    rig.until("both to take writes", |rig| {
+        for machine in LOST {
+            attempts += 1;
+            let name = format!("{}-{attempts}", machine_name(machine));
+            // It may be on its way up, or begin anew.
+            if rig.write(machine, &name).unwrap_or(false) {
+                acknowledged.insert(name);
+            }
+        }
+        let takes = |machine: &u16| {
+            let of = format!("{}-", machine_name(*machine));
+            acknowledged.iter().any(|name| name.starts_with(&of))
+        };
+        Ok(LOST.iter().all(takes).then_some(()))
+    })?;
+    let there = rig.written(SURVIVOR)?;
+    let second: Vec<_> = acknowledged.difference(&there).collect();
+    ensure!(second.is_empty(), "acknowledged, and not there: {second:?}");
+    println!("{} of {attempts} writes were acknowledged, and are there", acknowledged.len());
+    for machine in LOST {
+        rig.wait_for_line(machine, &["this machine has no seat in the store any more"])?;
+    }
+    rig.wait_for_answers(&ALL)
+}
+
+/// The cluster would wait ten minutes for the one that is lost. An administrator knows better.
+fn a_blank_machine_gets_the_vote(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.wait_for_voters(&ALL)?;
+    let (destroyed, begun) = (LOST[1], Instant::now());
+    rig.cluster.inject(&Fault::PowerOff(destroyed))?;
+    rig.replace(destroyed)?;
+    rig.promote(destroyed)?;
+    rig.wait_for_voters(&ALL)?;
+    println!("three vote again after {:.1}s", begun.elapsed().as_secs_f64());
+    rig.wait_for_answers(&ALL)?;
+    let there = rig.written(destroyed)?;
+    ensure!(there.contains("before"), "{there:?}");
+    Ok(())
+}
+
+mod native {
+    use super::*;
+
+    #[test]
+    fn one_of_three_machines_goes_on() -> anyhow::Result<()> {
+        Rig::boot(&native_options("native-recovery", 3)?)?.run(&SCENARIOS)
+    }
+}
