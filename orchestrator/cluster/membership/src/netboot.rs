@@ -18,6 +18,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
+use podium_init::os_image::OsImageId;
 use podium_init::protocol::{Client, Status};
 use podium_init::slots::Partition;
 use podium_node_common::init_client::ask;
@@ -61,7 +62,7 @@ impl Netboot {
 
 fn copy_image(status: &Status) -> anyhow::Result<File> {
     let path = status.slots.partition.as_ref().context("it was not started from a disk's slot")?;
-    let mut slot = Partition::open(path)?.read(status.version.parse()?)?;
+    let mut slot = Partition::open(path)?.read(OsImageId::running(status.version.parse()?))?;
     let mut copy = std::io::BufWriter::new(File::create(IMAGE).context(IMAGE)?);
     std::io::copy(&mut slot, &mut copy).context(IMAGE)?;
     copy.into_inner().context(IMAGE)?;

@@ -36,7 +36,7 @@ use anyhow::Context as _;
 use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
 use podium_control_plane::RaftStore;
-use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
+use podium_init::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 use podium_init::protocol::SlotsStatus;
 use podium_init::slots::{Partition, SlotsError};
 use podium_node_common::{init_client, readiness};
@@ -101,6 +101,7 @@ pub struct Parts {
 /// See the module.
 pub struct Os {
     parts: Parts,
+    running: OsImageId,
     shelf: watch::Sender<Shelf>,
     status: watch::Sender<OsStatus>,
     known: Mutex<Known>,
@@ -165,6 +166,7 @@ impl Os {
         let running = OsSlot { version: parts.running.to_string(), ..OsSlot::default() };
         let status = OsStatus { running: running.clone(), ..OsStatus::default() };
         Arc::new(Self {
+            running: OsImageId::running(parts.running),
             parts,
             shelf: watch::Sender::new(Shelf { running, ..Shelf::default() }),
             status: watch::Sender::new(status),
@@ -265,16 +267,18 @@ impl Os {
     }
 
     async fn find(&self, digest: &str) -> Option<Held<Box<dyn Read + Send>>> {
-        let Shelf { running, other, .. } = self.shelf.borrow().clone();
-        let slot = [Some(running), other].into_iter().flatten().find(|it| it.digest == digest)?;
-        let (path, version) = (self.partition()?, slot.version.parse::<OsVersion>().ok()?);
+        let (path, image) = (self.partition()?, self.image_with(digest)?);
         let open = move || {
             let partition = Partition::open(&path).ok()?;
-            let slot = partition.slots().iter().find(|slot| slot.version == version)?;
-            let file: Box<dyn Read + Send> = Box::new(partition.read(version).ok()?);
+            let slot = partition.slots().iter().find(|slot| slot.image == image)?;
+            let file: Box<dyn Read + Send> = Box::new(partition.read(image).ok()?);
             Some(Held { bytes: slot.bytes.into(), file })
         };
         spawn_blocking(open).await.ok()?
+    }
+
+    fn image_with(&self, digest: &str) -> Option<OsImageId> {
+        self.shelf.borrow().images.get(digest).copied()
     }
 
     fn name(&self) -> &str {
@@ -309,7 +313,7 @@ impl Os {
 
     /// Looks at the slots again.
     async fn look(&self) {
-        let (status, running) = (self.parts.slots.borrow().clone(), self.parts.running);
+        let (status, running) = (self.parts.slots.borrow().clone(), self.running);
         let mut known = self.known.lock().await;
         let mut files = std::mem::take(&mut *known);
         let looked =
@@ -335,7 +339,7 @@ impl Os {
         let shelf = self.shelf.borrow().clone();
         Facts {
             name: self.name().to_owned(),
-            running: self.parts.running,
+            running: self.running,
             slots: self.parts.slots.borrow().clone(),
             keys: self.parts.keys.clone(),
             config: self.parts.config,
@@ -385,14 +389,14 @@ impl Os {
         let alone = Arc::clone(&self.writing).lock_owned().await;
         let (version, file) = receive(expected, body, machine, Path::new(WAITING)).await?;
         let path = self.partition().ok_or_else(|| NotTaken::Broken("the slots are gone".into()))?;
-        self.known.lock().await.retain(|(known, _), _| *known != version);
+        self.known.lock().await.retain(|(known, _), _| *known == self.running);
         let staged = spawn_blocking(move || {
             // Nobody else may write before, even if this was given up.
             let _alone = alone;
             Partition::open(&path)?.stage(version, &file)
         });
         match staged.await.map_err(|error| NotTaken::Broken(error.to_string()))? {
-            Ok(()) => {}
+            Ok(_) => {}
             Err(error @ SlotsError::NoRoom(_)) => {
                 let found = format!("{:#}", anyhow::Error::from(error));
                 return Err(refusal("room", found, "take a smaller image").into());
@@ -448,10 +452,10 @@ impl Os {
 
     /// What the image in the other slot says of itself.
     async fn staged(&self, order: &OsOrder) -> anyhow::Result<Manifest> {
-        let (path, version) =
-            (self.partition().context("it is gone")?, order.version.parse::<OsVersion>()?);
+        let path = self.partition().context("it is gone")?;
+        let image = self.image_with(&order.image.digest).context("it holds another image")?;
         let read = move || {
-            let (file, mut head) = (Partition::open(&path)?.read(version)?, Vec::new());
+            let (file, mut head) = (Partition::open(&path)?.read(image)?, Vec::new());
             file.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
             anyhow::Ok(Manifest::read(&head)?)
         };

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_controllers::cluster_upgrade::can_spare;
 use podium_images::{Digest, Platform};
-use podium_init::os_image::{Manifest, OsVersion, signed_line};
+use podium_init::os_image::{Manifest, OsImageId, OsVersion, signed_line};
 use podium_init::protocol::SlotsStatus;
 use podium_types::{OsImage, OsRefusal};
 use ring::signature::{ED25519, UnparsedPublicKey};
@@ -20,7 +20,7 @@ pub(crate) struct Facts {
     /// Its name.
     pub(crate) name: String,
     /// What it runs.
-    pub(crate) running: OsVersion,
+    pub(crate) running: OsImageId,
     /// Whether it has slots.
     pub(crate) slots: SlotsStatus,
     /// Whose signatures count, if the machine config names anybody: Ed25519 public keys.
@@ -47,10 +47,9 @@ pub(crate) fn refusal(check: &str, found: impl Into<String>, advice: &str) -> Os
 
 /// Of what is known before anything is fetched. `version`: the one that was asked for, if one was.
 pub(crate) fn of_order(image: &OsImage, version: Option<&str>, machine: &Facts) -> Vec<OsRefusal> {
-    let version = version.and_then(|version| match version.parse::<OsVersion>() {
-        Ok(version) => is_another(version, machine),
-        Err(error) => Some(refusal("version", error.to_string(), "name the image's own version")),
-    });
+    let version = version.and_then(|version| version.parse::<OsVersion>().err());
+    let version =
+        version.map(|error| refusal("version", error.to_string(), "name the image's own version"));
     let fallback = machine.fallback.clone().map_err(|found| {
         let advice = "wait until it is blessed; one that is damaged is repaired by another version in the other slot";
         refusal("fallback", found, advice)
@@ -107,10 +106,12 @@ fn sha256_of(digest: &str) -> Option<[u8; 32]> {
     Some(bytes)
 }
 
-fn is_another(version: OsVersion, machine: &Facts) -> Option<OsRefusal> {
-    let found = format!("{version} is what runs");
-    let advice = "give the image another version: two of one version cannot be told apart";
-    (version == machine.running).then(|| refusal("version", found, advice))
+/// An image of the running version needs a build ID of its own, or it could not find its slot after booting.
+fn is_another(image: OsImageId, machine: &Facts) -> Option<OsRefusal> {
+    let running = machine.running;
+    let is_same = image == running || image == OsImageId { build: None, ..running };
+    let advice = "use another version, or a build with different contents";
+    is_same.then(|| refusal("version", format!("{image} is already running"), advice))
 }
 
 /// Of what an image says in its head. `bytes`: how long it is, if that is known.
@@ -126,7 +127,7 @@ pub(crate) fn of_image(
             let found = format!("the image is {own}, and {asked} was asked for");
             Some(refusal("version", found, "name the image's own version"))
         }
-        None => is_another(own, machine),
+        None => is_another(manifest.id(), machine),
     };
     let host = Platform::host().architecture;
     let architecture = (manifest.architecture != host).then(|| {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use podium_init::os_image::OsVersion;
+use podium_init::os_image::OsImageId;
 use podium_init::protocol::SlotsStatus;
-use podium_init::slots::{Partition, Slot};
+use podium_init::slots::{Partition, Slot, booted_from};
 use podium_types::OsSlot;
 
 use super::inspect::{Examined, examine};
@@ -20,6 +20,8 @@ pub struct Shelf {
     pub other: Option<OsSlot>,
     /// …and why it does not run although it was to, if it was.
     pub failed: Option<String>,
+    /// The images in the slots, by digest.
+    pub(crate) images: BTreeMap<String, OsImageId>,
     /// The largest image that can be put beside them.
     pub(crate) free_bytes: u64,
     /// The feature level of the store that all of them read; none while no slot is known.
@@ -27,11 +29,11 @@ pub struct Shelf {
 }
 
 /// What the files are that have been read: of their versions and lengths. Who writes one forgets what was there before.
-pub(crate) type Known = BTreeMap<(OsVersion, u32), Examined>;
+pub(crate) type Known = BTreeMap<(OsImageId, u32), Examined>;
 
 /// Looks at the slots. Blocks while it reads what is not known.
-pub(crate) fn look(status: &SlotsStatus, running: OsVersion, known: &mut Known) -> Shelf {
-    let version = running.to_string();
+pub(crate) fn look(status: &SlotsStatus, running: OsImageId, known: &mut Known) -> Shelf {
+    let version = running.version.to_string();
     let unfit = Some(format!("{version} is not in a slot"));
     let running_slot = OsSlot { version, blessed: status.blessed, ..OsSlot::default() };
     let mut shelf = Shelf { running: running_slot, unfit, ..Shelf::default() };
@@ -44,21 +46,21 @@ pub(crate) fn look(status: &SlotsStatus, running: OsVersion, known: &mut Known) 
         }
     };
     shelf.free_bytes = partition.free_bytes();
+    let running = booted_from(partition.slots(), running).unwrap_or(running);
     for slot in partition.slots() {
-        let Examined { digest, damage, store_level } = known
-            .entry((slot.version, slot.bytes))
-            .or_insert_with(|| read(&partition, slot))
-            .clone();
+        let Examined { digest, damage, store_level } =
+            known.entry((slot.image, slot.bytes)).or_insert_with(|| read(&partition, slot)).clone();
         shelf.store_level = shelf.store_level.into_iter().chain([store_level]).min();
-        if slot.version == running {
+        shelf.images.insert(digest.clone(), slot.image);
+        if slot.image == running {
             let on_trial = (!status.blessed).then(|| format!("{running} is not blessed yet"));
             shelf.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
             shelf.running.digest = digest;
         } else {
             // There is one, or after a power cut two, of which the later is the newer.
-            let (version, blessed) = (slot.version.to_string(), slot.tries.is_none());
+            let (version, blessed) = (slot.image.version.to_string(), slot.tries.is_none());
             shelf.other = Some(OsSlot { version, digest, blessed });
-            let told = status.other.as_ref().filter(|other| other.version == slot.version);
+            let told = status.other.as_ref().filter(|other| other.version == slot.image.version);
             shelf.failed = told.and_then(|other| other.failed.clone());
         }
     }
@@ -66,7 +68,7 @@ pub(crate) fn look(status: &SlotsStatus, running: OsVersion, known: &mut Known) 
 }
 
 fn read(partition: &Partition, slot: &Slot) -> Examined {
-    let examined = partition.read(slot.version).map_err(anyhow::Error::from);
+    let examined = partition.read(slot.image).map_err(anyhow::Error::from);
     let examined = examined.and_then(|file| Ok(examine(file)?));
     examined.unwrap_or_else(|error| Examined {
         digest: String::new(),

@@ -1,3 +1,4 @@
+use podium_init::os_image::BuildId;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 
 use super::*;
@@ -25,7 +26,7 @@ fn signed(seed: u8, sha256: [u8; 32]) -> OsImage {
 fn machine() -> Facts {
     Facts {
         name: "n1".to_owned(),
-        running: "0.1.0".parse().expect("a version"),
+        running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
         slots: SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() },
         keys: Vec::new(),
         config: 1,
@@ -42,6 +43,7 @@ fn machine() -> Facts {
 fn manifest() -> Manifest {
     Manifest {
         version: "0.2.0".parse().expect("a version"),
+        build: Some(BuildId(1)),
         architecture: Platform::host().architecture,
         config: 1,
         store: 2,
@@ -105,8 +107,8 @@ fn bad_upgrades_are_refused_each_by_its_check() {
         ("version", "the image is 0.3.0, and 0.2.0 was asked for", |it| {
             it.manifest.version = "0.3.0".parse().expect("a version");
         }),
-        ("version", "0.2.0 is what runs", |it| {
-            it.machine.running = it.manifest.version;
+        ("version", "is already running", |it| {
+            it.machine.running = it.manifest.id();
         }),
         ("architecture", "it is for vax", |it| it.manifest.architecture = "vax".to_owned()),
         ("config", "level 1, and this one is of level 2", |it| it.machine.config = 2),
@@ -145,4 +147,14 @@ fn worker_and_a_machine_that_stays_up_need_no_quorum() {
 fn image_says_of_itself_which_stores_this_program_reads() {
     let reads = podium_store::FeatureLevel::SUPPORTED.0;
     assert_eq!(podium_init::os_image::STORE_LEVEL, reads);
+}
+
+#[test]
+fn running_version_is_accepted_only_with_another_build_id() {
+    let mut upgrade = good();
+    upgrade.machine.running = upgrade.manifest.id();
+    for (build, is_accepted) in [(Some(2), true), (Some(1), false), (None, false)] {
+        upgrade.manifest.build = build.map(BuildId);
+        assert_eq!(refusals(&upgrade).is_empty(), is_accepted, "{build:?}");
+    }
 }

@@ -1,5 +1,6 @@
 use futures::stream;
 use podium_images::{Digest, Platform};
+use podium_init::os_image::OsImageId;
 use podium_init::protocol::SlotsStatus;
 
 use super::super::inspect::tests::image;
@@ -10,7 +11,7 @@ const ROOM: u64 = 4 << 20;
 fn machine() -> Facts {
     Facts {
         name: "n1".to_owned(),
-        running: "0.1.0".parse().expect("a version"),
+        running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
         slots: SlotsStatus::default(),
         keys: Vec::new(),
         config: 0,
