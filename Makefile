@@ -193,6 +193,10 @@ unit: test-deps
 	$(AS_ROOT) $(CLIPPY) \
 	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
 
+# Records additions to the public surface, and generates docs/reference/cli.md.
+update-snapshots:
+	PODIUM_UPDATE_SNAPSHOTS=1 $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/)'
+
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
 	$(if $(filter command%,$(origin NODES)),--nodes $(NODES)) $(if $(LOAD),--load $(LOAD)) $(if $(BUG),--bug $(BUG))

@@ -29,15 +29,15 @@ pub(crate) const DEFAULT: &str = "demo";
 pub(crate) enum Command {
     /// Rig: start a local cluster and wait until it is ready.
     Up(Box<up::Options>),
-    /// Rig: shut a cluster down; its disks stay.
+    /// Stop a local cluster and keep its disks.
     Down(up::Down),
-    /// Rig: show all clusters of this host and `--dir`, up or down.
+    /// List the local clusters under `--dir`.
     List,
-    /// Rig: break machines and links, and mend them.
+    /// Inject and heal machine and network faults.
     Fault(fault::Options),
-    /// Rig: capture what passes between machines.
+    /// Capture packets between machines.
     Capture(capture::Options),
-    /// Rig: save a running cluster, and go on from there as often as wanted.
+    /// Save and restore snapshots of a running local cluster.
     #[command(subcommand)]
     Snapshot(snapshot::Command),
 }
@@ -45,7 +45,7 @@ pub(crate) enum Command {
 /// Which rig.
 #[derive(Debug, Args, Clone)]
 pub(crate) struct Name {
-    /// The rig's name.
+    /// Name of the local cluster.
     #[arg(long, global = true, default_value = DEFAULT, value_parser = cluster_name)]
     pub(crate) name: String,
     /// What names other clusters is understood, and refused with the reason.

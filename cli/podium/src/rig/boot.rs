@@ -50,6 +50,11 @@ impl Boot {
     }
 }
 
+/// Whether a line from [`Boot::hear`] is shown without `--verbose`: readiness, a failed phase, or a shutdown.
+pub(crate) fn is_milestone(line: &str) -> bool {
+    line.starts_with("ready") || line.starts_with("powering off") || line.contains(": !!")
+}
+
 /// A report of the node, as PID 1 prints it.
 struct Report<'a> {
     ready: bool,
@@ -154,6 +159,8 @@ mod tests {
                 "ready: https://10.77.0.10:6443",
             ]
         );
+        let compact: Vec<_> = news.iter().filter(|line| is_milestone(line)).collect();
+        assert_eq!(compact, [&news[0], &news[4]]);
         assert_eq!(boot.report(), Some("ready: https://10.77.0.10:6443"));
     }
 

@@ -113,8 +113,7 @@ struct Supervisor {
     listener: UnixListener,
     stop: Arc<AtomicBool>,
     started: Instant,
-    /// Otherwise what the consoles tell of a boot is old.
-    booted: bool,
+    verbose: bool,
 }
 
 /// What a turn leads to.
@@ -140,7 +139,8 @@ impl Supervisor {
         if !booted {
             rig.hear();
         }
-        let supervisor = Self { rig, listener, stop, started, booted };
+        let verbose = matches!(beginning, Beginning::Up(options) if options.verbose);
+        let supervisor = Self { rig, listener, stop, started, verbose };
         supervisor.say(starter, on)?;
         for limitation in supervisor.rig.cluster.limitations() {
             supervisor.say(starter, format!("warning: {limitation}"))?;
@@ -155,7 +155,7 @@ impl Supervisor {
         let kubeconfig = self.rig.cluster.write_kubeconfig()?;
         self.wait_for_reports(starter)?;
         let boots: Vec<_> = (0..).map(machine_name).zip(self.rig.boots()).collect();
-        let phases = if self.booted { boot::table(&boots) } else { String::new() };
+        let phases = if self.verbose { boot::table(&boots) } else { String::new() };
         let seconds = self.started.elapsed().as_secs_f64();
         starter.send(&Event::Ready { seconds, kubeconfig, phases })?;
         while !self.stop.load(Ordering::Relaxed) {
@@ -179,7 +179,9 @@ impl Supervisor {
     /// Tells what the machines have said.
     fn tell(&mut self, starter: &mut Connection) -> anyhow::Result<()> {
         for (index, text) in self.rig.hear() {
-            self.say(starter, format!("{:4}  {text}", machine_name(index)))?;
+            if self.verbose || boot::is_milestone(&text) {
+                self.say(starter, format!("{:4}  {text}", machine_name(index)))?;
+            }
         }
         Ok(())
     }

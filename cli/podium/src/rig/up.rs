@@ -41,13 +41,13 @@ pub(crate) struct Options {
     /// the provider of an existing cluster, otherwise `qemu`.
     #[arg(long)]
     provider: Option<Provider>,
-    /// How many machines.
+    /// Number of machines.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes: u16,
     /// Memory of each machine, in MiB. Native machines share the host's memory.
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(128..))]
     pub(crate) memory: u32,
-    /// Virtual processors of each machine. Native machines share the host's CPUs.
+    /// Virtual CPUs per machine.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) cpus: u32,
     /// Size of each machine's sparse disk, such as 100G; existing disks grow to it. 64G for a new cluster if left out.
@@ -58,51 +58,54 @@ pub(crate) struct Options {
     /// A PEM file with additional CAs for the machines to trust, such as that of a proxy that inspects TLS.
     #[arg(long, value_name = "FILE")]
     ca_certificates: Option<PathBuf>,
-    /// Boot the disk image through UEFI firmware, as a real machine does, instead of QEMU's quicker way.
+    /// Boot through UEFI firmware instead of loading the kernel directly. Required for upgrades.
     #[arg(long)]
     pub(crate) uefi: bool,
-    /// The image's folder; `image` in the folder of `--dir` if left out.
+    /// OS image directory. Defaults to `image` under `--dir`.
     #[arg(long)]
     pub(crate) image: Option<PathBuf>,
-    /// The port of 127.0.0.1 for the cluster's API, at whichever machine answers; any free one if left out.
+    /// Port on 127.0.0.1 for the API, forwarded to any available machine. 0 picks a free port.
     #[arg(long, default_value_t = 0)]
     pub(crate) port: u16,
-    /// A port of 127.0.0.1 that leads to a port of the machines, such as 8080:30080 for a Service's `nodePort`; may be repeated.
+    /// Forward a port on 127.0.0.1 to a node port, such as 8080:30080. Repeatable.
     #[arg(long = "forward", value_name = "PORT:NODEPORT")]
     pub(crate) forwards: Vec<PortForward>,
-    /// How many machines form the cluster; the others join it. Three, or all if there are fewer, if left out.
+    /// Number of machines that bootstrap the cluster; the rest join it. Defaults to 3, or all if there are fewer.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub(crate) expect: Option<u32>,
-    /// Machines, such as n3,n4, that are on a subnet of their own behind a router; may be repeated.
+    /// Put these machines, such as n3,n4, on a separate routed subnet. Repeatable.
     #[arg(long = "subnet", value_name = "MACHINES")]
     subnets: Vec<Subnet>,
-    /// The same behind a router that translates their addresses, so that nobody can call them.
+    /// Like `--subnet`, but behind NAT, which blocks inbound connections.
     #[arg(long, value_name = "MACHINES")]
     nat: Vec<Subnet>,
-    /// The router advertises IPv6.
+    /// Send IPv6 router advertisements.
     #[arg(long)]
     ipv6: bool,
-    /// What decides which frames bad links lose, double and hold back; random if left out.
+    /// Seed for injected packet loss, duplication and reordering. Random by default.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// A file with manifests that the new cluster applies by itself; may be given more than once.
+    /// Manifest file to apply when the cluster bootstraps. Repeatable.
     #[arg(long, value_name = "FILE")]
     pub(crate) apply: Vec<PathBuf>,
-    /// A file with images for them, as `docker save` writes it; may be given more than once.
+    /// `docker save` archive with images for those manifests. Repeatable.
     #[arg(long, value_name = "FILE")]
     pub(crate) image_archive: Vec<PathBuf>,
-    /// Images that all machines get when the cluster is ready, as by `podium load`; may be given more than once.
+    /// Images to load once the cluster is ready, as with `podium load`. Repeatable.
     #[arg(long, value_name = "IMAGE|ARCHIVE")]
     load: Vec<PathBuf>,
-    /// Start no registry, whose programs and images come from Debian the first time.
+    /// Do not start the local registry, which downloads Debian packages on first use.
     #[arg(long, conflicts_with = "image_archive")]
     no_registry: bool,
-    /// A folder of `podium bundle`: its image is booted, its manifests applied and its images loaded, without a registry.
+    /// Use the OS image, manifests and container images of a `podium bundle` directory, without a registry.
     #[arg(long, value_name = "FOLDER", conflicts_with_all = ["image", "image_archive"])]
     bundle: Option<PathBuf>,
-    /// Put the cluster into your kubeconfig as the current context, until `podium down --delete`.
+    /// Merge the cluster into your kubeconfig as the current context, until `podium down --delete`.
     #[arg(long)]
     merge: bool,
+    /// Show each machine's boot progress and a table of boot phase timings.
+    #[arg(long, short)]
+    pub(crate) verbose: bool,
 }
 
 /// What to end.
@@ -110,10 +113,10 @@ pub(crate) struct Options {
 pub(crate) struct Down {
     #[command(flatten)]
     name: Name,
-    /// Cut the power instead of shutting down.
+    /// Power off without a graceful shutdown.
     #[arg(long)]
     force: bool,
-    /// Delete the cluster's disks and secrets afterwards, and take it out of the kubeconfigs that it was merged into.
+    /// Destructive: also delete the cluster's disks, secrets and merged kubeconfig entries.
     #[arg(long)]
     delete: bool,
 }
@@ -191,6 +194,7 @@ impl Options {
             words.extend(subnets.iter().flat_map(|it| [name.into(), it.to_string().into()]));
         }
         words.extend(self.provider.map(|it| format!("--provider={it}").into()));
+        words.extend(self.verbose.then(|| "--verbose".into()));
         words.extend(self.ipv6.then(|| "--ipv6".into()));
         words.extend(self.no_registry.then(|| "--no-registry".into()));
         words.extend(self.network.arguments());

@@ -14,12 +14,16 @@ use serde_json::Value;
 type Figure = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
 
 const FIGURES: [Figure; 6] = [
-    ("capacity_bytes", "How large the volume of a claim is.", |it| it.bytes.total),
-    ("used_bytes", "How much of it is taken.", |it| it.bytes.used),
-    ("available_bytes", "How much of it can still be had.", |it| it.bytes.available),
-    ("inodes", "How many files it has room for.", |it| it.inodes.total),
-    ("inodes_used", "How many it has.", |it| it.inodes.used),
-    ("inodes_free", "How many more it can have.", |it| it.inodes.available),
+    ("kubelet_volume_stats_capacity_bytes", "How large the volume of a claim is.", |it| {
+        it.bytes.total
+    }),
+    ("kubelet_volume_stats_used_bytes", "How much of it is taken.", |it| it.bytes.used),
+    ("kubelet_volume_stats_available_bytes", "How much of it can still be had.", |it| {
+        it.bytes.available
+    }),
+    ("kubelet_volume_stats_inodes", "How many files it has room for.", |it| it.inodes.total),
+    ("kubelet_volume_stats_inodes_used", "How many it has.", |it| it.inodes.used),
+    ("kubelet_volume_stats_inodes_free", "How many more it can have.", |it| it.inodes.available),
 ];
 
 /// Reads this member's replica, and asks the API as this node.
@@ -66,7 +70,7 @@ pub fn write_figures(page: &mut Page, volumes: &[PodVolumeUsage]) {
         .filter_map(|it| Some(((it.pod.namespace.as_str(), it.claim.as_deref()?), &it.usage)))
         .collect();
     for (name, help, figure) in FIGURES.into_iter().filter(|_| !claims.is_empty()) {
-        page.gauge(&format!("kubelet_volume_stats_{name}"), help);
+        page.gauge(name, help);
         for (&(namespace, claim), usage) in &claims {
             page.count(
                 &[("namespace", namespace), ("persistentvolumeclaim", claim)],

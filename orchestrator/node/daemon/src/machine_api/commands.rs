@@ -39,11 +39,17 @@ pub(super) async fn carry_out(order: Order) -> anyhow::Result<Value> {
                 let reason = "its images are reset".to_owned();
                 Request::Shutdown { kind: ShutdownKind::Reboot, reason, grace: GRACE }
             }
-            other => bail!("what: must be images, state or all, found {other:?}"),
+            "reboot" => shutdown(ShutdownKind::Reboot),
+            "shutdown" => shutdown(ShutdownKind::PowerOff),
+            other => bail!("what: must be images, state, all, reboot or shutdown, found {other:?}"),
         },
     };
     ask(move |init| init.call(&request)).await?;
     Ok(json!({}))
+}
+
+fn shutdown(kind: ShutdownKind) -> Request {
+    Request::Shutdown { kind, reason: "requested through the API".to_owned(), grace: GRACE }
 }
 
 /// A node runs with one config: another one in force ends it.

@@ -2,12 +2,12 @@
 
 use podium_types::kinds::metrics::summary::{Load, PodStats, Summary};
 
-/// Name, type, and where the value is.
-type Family = (&'static str, &'static str, fn(&Load) -> f64);
+/// The type and value of the CPU and memory metrics.
+type Family = (&'static str, fn(&Load) -> f64);
 
 const FAMILIES: [Family; 2] = [
-    ("cpu_usage_seconds_total", "counter", |it| it.cpu.usage_core_nano_seconds as f64 / 1e9),
-    ("memory_working_set_bytes", "gauge", |it| it.memory.working_set_bytes as f64),
+    ("counter", |it| it.cpu.usage_core_nano_seconds as f64 / 1e9),
+    ("gauge", |it| it.memory.working_set_bytes as f64),
 ];
 
 pub(in crate::http) fn resource(summary: &Summary) -> String {
@@ -26,12 +26,16 @@ pub(in crate::http) fn resource(summary: &Summary) -> String {
         }
     }
     let node = vec![(String::new(), &summary.node.load)];
-    for (level, all) in [("container", containers), ("node", node), ("pod", pods)] {
-        for (name, kind, value) in FAMILIES {
-            lines.push(format!("# TYPE {level}_{name} {kind}"));
+    for (names, all) in [
+        (["container_cpu_usage_seconds_total", "container_memory_working_set_bytes"], containers),
+        (["node_cpu_usage_seconds_total", "node_memory_working_set_bytes"], node),
+        (["pod_cpu_usage_seconds_total", "pod_memory_working_set_bytes"], pods),
+    ] {
+        for (name, (kind, value)) in names.into_iter().zip(FAMILIES) {
+            lines.push(format!("# TYPE {name} {kind}"));
             for (labels, load) in &all {
                 lines.push(format!(
-                    "{level}_{name}{labels} {} {}",
+                    "{name}{labels} {} {}",
                     value(load),
                     load.cpu.time.as_millisecond()
                 ));

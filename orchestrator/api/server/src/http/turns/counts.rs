@@ -27,20 +27,28 @@ impl Counts {
 
     /// `levels`: as [`crate::fairness::Hall::levels`] gives them.
     pub(super) fn write(&self, page: &mut Page, levels: &[(Arc<str>, [u64; 3])]) {
-        let name = |rest| format!("apiserver_flowcontrol_{rest}");
-        page.counter(&name("dispatched_requests_total"), "Requests that have got their seats.");
+        page.counter(
+            "apiserver_flowcontrol_dispatched_requests_total",
+            "Requests that have got their seats.",
+        );
         self.waits.each(|labels, waits| page.count(labels, waits.count()));
-        page.histogram(&name("request_wait_duration_seconds"), "How long they waited for them.");
+        page.histogram(
+            "apiserver_flowcontrol_request_wait_duration_seconds",
+            "How long they waited for them.",
+        );
         self.waits.each(|labels, waits| page.times(labels, waits));
-        page.counter(&name("rejected_requests_total"), "Requests that have got 429 instead.");
+        page.counter(
+            "apiserver_flowcontrol_rejected_requests_total",
+            "Requests that have got 429 instead.",
+        );
         self.refusals.each(|labels, count| page.count(labels, *count));
         let gauges = [
-            ("nominal_limit_seats", "The seats that are a level's own."),
-            ("current_executing_seats", "The seats that its requests have."),
-            ("current_inqueue_requests", "Its requests that wait."),
+            ("apiserver_flowcontrol_nominal_limit_seats", "The seats that are a level's own."),
+            ("apiserver_flowcontrol_current_executing_seats", "The seats that its requests have."),
+            ("apiserver_flowcontrol_current_inqueue_requests", "Its requests that wait."),
         ];
-        for (place, (rest, help)) in gauges.into_iter().enumerate() {
-            page.gauge(&name(rest), help);
+        for (place, (name, help)) in gauges.into_iter().enumerate() {
+            page.gauge(name, help);
             for (level, numbers) in levels {
                 page.count(&[("priority_level", &**level)], numbers[place]);
             }

@@ -62,12 +62,20 @@ impl WebhookCalls {
     }
 
     pub(crate) fn write(&self, page: &mut Page) {
-        let name = |rest| format!("apiserver_admission_webhook_{rest}");
-        page.histogram(&name("admission_duration_seconds"), "How long webhooks took.");
+        page.histogram(
+            "apiserver_admission_webhook_admission_duration_seconds",
+            "How long webhooks took.",
+        );
         self.times.each(|labels, times| page.times(labels, times));
-        page.counter(&name("rejection_count"), "Requests that they have refused, or failed.");
+        page.counter(
+            "apiserver_admission_webhook_rejection_count",
+            "Requests that they have refused, or failed.",
+        );
         self.rejections.each(|labels, count| page.count(labels, *count));
-        page.counter(&name("fail_open_count"), "How often one has failed and was passed over.");
+        page.counter(
+            "apiserver_admission_webhook_fail_open_count",
+            "How often one has failed and was passed over.",
+        );
         self.passed_over.each(|labels, count| page.count(labels, *count));
     }
 }
