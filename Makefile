@@ -75,7 +75,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
