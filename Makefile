@@ -75,7 +75,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
@@ -192,6 +192,10 @@ deny:
 unit: test-deps
 	$(AS_ROOT) $(CLIPPY) \
 	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
+
+# Records additions to the public surface, and generates docs/reference/cli.md.
+update-snapshots:
+	PODIUM_UPDATE_SNAPSHOTS=1 $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/)'
 
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
