@@ -348,7 +348,7 @@ fn answer(mut stream: TcpStream) -> std::io::Result<()> {
 }
 
 fn links_go_with_their_pods(rig: &mut Rig) -> anyhow::Result<()> {
-    let veths = "ip -o link | grep -c veth";
+    let veths = "ip -o link | grep -c ': veth'";
     ensure!(host(rig, veths)? == "2\n");
     rig.kubectl.run(&["delete", "pod", "server", POD_LIMIT])?;
     rig.until("the pod's link to go", |rig| Ok((host(rig, veths)? == "1\n").then_some(())))?;
