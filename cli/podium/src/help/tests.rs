@@ -58,6 +58,7 @@ fn typos_never_suggest_a_destructive_command() {
 fn reference_page_is_current() {
     let (path, page) = (repository().join("docs/reference/cli.md"), reference());
     if is_updating() {
+        std::fs::create_dir_all(path.with_file_name("")).expect("the directory is writable");
         std::fs::write(&path, &page).expect("the page is writable");
     }
     let stored = std::fs::read_to_string(path).unwrap_or_default();
