@@ -1,6 +1,6 @@
 //! Whole stores as versions that landed have left them on their disks. Every later program opens each of them, and goes on.
 //!
-//! `tests/golden/stores/<version>` holds the files of one. That of this version is made if it is missing and `PODIUM_WRITE_GOLDEN` is set;
+//! `tests/golden/stores` has a directory for each feature level. That of the offered level is written if it is missing and `PODIUM_WRITE_GOLDEN` is set;
 //! one that is there never changes.
 
 use std::collections::BTreeMap;
@@ -96,13 +96,17 @@ fn another(key: &str, value: &str) -> Transaction {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_of_every_version_that_landed_opens_and_goes_on() {
-    let own = folder().join(env!("CARGO_PKG_VERSION"));
+    let own = folder().join(match FeatureLevel::OFFERED {
+        // Named after the release that wrote it.
+        FeatureLevel::BYTE_LIMIT => "0.1.0".to_owned(),
+        FeatureLevel(level) => format!("level-{level}"),
+    });
     if !own.exists() && std::env::var_os("PODIUM_WRITE_GOLDEN").is_some() {
         let disk = MemoryDisk::new();
         make(&disk).await;
         save(&disk, &own).await;
     }
-    assert!(own.exists(), "{} is missing", own.display());
+    assert!(own.exists(), "{} is missing: run with PODIUM_WRITE_GOLDEN=1", own.display());
     for version in std::fs::read_dir(folder()).unwrap() {
         let (version, mut expected) = (version.unwrap().path(), content());
         let disk = load(&version);
