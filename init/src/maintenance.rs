@@ -69,3 +69,16 @@ pub struct Description {
     /// If it waits for the key of its STATE, and not for a config: what that is made from.
     pub challenge: Option<[u8; 32]>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_setup_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-setup", 1)
+            .postcard::<Ask>("request")
+            .postcard::<Answer>("response")
+            .check();
+    }
+}

@@ -375,4 +375,16 @@ pub(crate) mod tests {
     fn what_is_signed_names_the_digest() {
         assert_eq!(signed_line(&[0xab; 32]), format!("podium os image sha256:{}", "ab".repeat(32)));
     }
+
+    #[test]
+    fn os_manifest_format_matches_its_fixtures() {
+        let text = "version=0.1.0\narchitecture=amd64\nconfig=5\nstore=3\ndrivers=igb nbd\n";
+        let text = format!("{text}.linux={}\n", "ab".repeat(32));
+        let rewritten = |more| Manifest::parse(&format!("{text}{more}")).expect("valid").to_text();
+        podium_formats::Format::new("os-manifest", 2)
+            .bytes("section", SECTION)
+            .bytes("text", rewritten(""))
+            .bytes("with-build-id", rewritten("build=0123456789ab\n"))
+            .check();
+    }
 }

@@ -29,7 +29,7 @@ pub use client::{Client, ClientError, Events};
 /// Where PID 1 listens. Only root may connect.
 pub const SOCKET: &str = "/run/podium/init.sock";
 /// The version of this protocol.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 
 /// What a program may ask of PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -433,4 +433,19 @@ pub struct NodeStatus {
     pub last_exit: Option<String>,
     /// What it last said about itself.
     pub report: Option<NodeReport>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn init_protocol_format_matches_its_fixtures() {
+        podium_formats::Format::new("init-protocol", VERSION.into())
+            .within_one_image()
+            .postcard::<Request>("request")
+            .postcard::<Reply>("reply")
+            .postcard::<Event>("event")
+            .check();
+    }
 }

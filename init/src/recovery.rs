@@ -79,4 +79,9 @@ mod tests {
         // Half of four is no majority.
         assert_eq!(but(|it| it.here.push("n4".to_owned())), "");
     }
+
+    #[test]
+    fn recovery_survey_format_matches_its_fixtures() {
+        podium_formats::Format::new("recovery-survey", 1).json::<Survey>("survey").check();
+    }
 }

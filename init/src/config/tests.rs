@@ -2,6 +2,7 @@
 
 use super::*;
 
+mod compatibility;
 mod machine;
 mod notation;
 
@@ -377,4 +378,11 @@ fn a_config_survives_the_control_socket() {
     let config = decode(GOOD).expect("a good document");
     let bytes = postcard::to_allocvec(&config).expect("encodes");
     assert_eq!(postcard::from_bytes::<MachineConfig>(&bytes).expect("decodes"), config);
+}
+
+#[test]
+fn machine_config_format_matches_its_fixtures() {
+    podium_formats::Format::new("machine-config", LEVEL)
+        .json::<document::Document>("document")
+        .check();
 }

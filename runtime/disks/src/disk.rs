@@ -153,12 +153,21 @@ pub(crate) fn is_mounted(folder: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::kept_bytes;
+    use super::*;
 
     #[test]
     fn state_keeps_a_fifth_and_never_less_than_the_store_needs() {
         assert_eq!(kept_bytes(true, 100 << 30), 20 << 30);
         assert_eq!(kept_bytes(true, 1 << 30), 512 << 20);
         assert_eq!(kept_bytes(false, 100 << 30), 1 << 30);
+    }
+
+    #[test]
+    fn volume_files_format_matches_its_fixtures() {
+        let layout = FORMS
+            .map(|(extension, form)| format!("{extension} {} {}", form.block, form.head_bytes()));
+        podium_formats::Format::new("volume-files", 1)
+            .bytes("extensions-and-offsets", layout.join(","))
+            .check();
     }
 }

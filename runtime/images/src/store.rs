@@ -365,3 +365,17 @@ fn remove_all(path: &Path) -> Result<(), StoreError> {
 fn sync_folder(path: &Path) -> Result<(), StoreError> {
     File::open(path).and_then(|folder| folder.sync_all()).map_err(StoreError::of("sync", path))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_records_format_matches_its_fixtures() {
+        podium_formats::Format::new("image-records", 1)
+            .json::<ImageRecord>("image")
+            .json::<NameRecord>("name")
+            .json::<crate::signature::Signature>("signature")
+            .check();
+    }
+}

@@ -13,9 +13,8 @@ use rustix::net::{
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// The protocol's version. Agent and shim always come from one image, since an upgrade reboots. [`crate::record`] files on disk
-/// carry the number too, and become unreadable if it changes.
-pub const VERSION: u16 = 1;
+/// The protocol's version. Agent and shim always come from one image, since an upgrade reboots.
+pub const VERSION: u16 = 2;
 
 /// A frame's length is at most this. A container's environment may carry a whole ConfigMap (1 MiB) several times over.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
@@ -224,5 +223,15 @@ mod tests {
             decoder.push(&bytes);
             while let Ok(Some(_)) = decoder.next_message::<Request>() {}
         }
+    }
+
+    #[test]
+    fn shim_protocol_format_matches_its_fixtures() {
+        podium_formats::Format::new("shim-protocol", VERSION.into())
+            .within_one_image()
+            .postcard::<crate::Request>("request")
+            .postcard::<crate::Reply>("reply")
+            .postcard::<crate::Event>("event")
+            .check();
     }
 }

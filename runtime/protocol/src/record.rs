@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-use crate::frame::VERSION;
+/// The prefix of every record file. Records outlive upgrades and rollbacks, so it is independent of [`crate::frame::VERSION`].
+const VERSION: u16 = 1;
 
 /// Why a record could not be read or written.
 #[derive(Debug, Error)]
@@ -107,5 +108,14 @@ mod tests {
         fs::write(&path, [1]).unwrap();
         assert!(matches!(read::<ExitRecord>(&path), Err(RecordError::Damaged { .. })));
         fs::remove_dir_all(folder).unwrap();
+    }
+
+    #[test]
+    fn shim_records_format_matches_its_fixtures() {
+        podium_formats::Format::new("shim-records", 1)
+            .bytes("prefix", VERSION.to_le_bytes())
+            .postcard::<crate::PodConfig>("pod")
+            .postcard::<crate::ExitRecord>("exit")
+            .check();
     }
 }

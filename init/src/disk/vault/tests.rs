@@ -79,3 +79,12 @@ fn tpm_unseals_secret_of_earlier_release() {
     swtpm.wait().expect("swtpm exits");
     assert_eq!(secret.expect("the TPM unseals"), recovered_secret().0);
 }
+
+#[test]
+fn state_header_format_matches_its_fixtures() {
+    podium_formats::Format::new("state-header", 1)
+        .bytes("magic", MAGIC)
+        .bytes("data-offset", OFFSET_SECTORS.to_le_bytes())
+        .postcard::<Head>("header")
+        .check();
+}

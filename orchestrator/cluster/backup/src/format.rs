@@ -132,3 +132,18 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 pub(crate) fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError> {
     postcard::from_bytes(bytes).map_err(|_| BackupError::Unknown(name.to_owned()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_format_matches_its_fixtures() {
+        podium_formats::Format::new("backup", 1)
+            .bytes("archive-magic", crate::archive::BEGINNING)
+            .postcard::<Stored>("root")
+            .postcard::<Page>("page")
+            .postcard::<Records>("records")
+            .check();
+    }
+}

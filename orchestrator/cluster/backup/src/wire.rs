@@ -165,3 +165,20 @@ pub enum Phase {
     /// It is the cluster of the backup.
     Done,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_transfer_format_matches_its_fixtures() {
+        podium_formats::Format::new("backup-transfer", 1)
+            .postcard::<Ask>("request")
+            .postcard::<Answer>("response")
+            .postcard::<Piece>("piece")
+            .postcard::<Beginning>("restore-start")
+            .json::<Delivery>("delivery")
+            .json::<Restoring>("restore-state")
+            .check();
+    }
+}

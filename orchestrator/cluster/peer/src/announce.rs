@@ -83,4 +83,11 @@ mod tests {
         let many = Announcement { addresses: vec![address; ADDRESSES_MAX + 1], ..said };
         assert!(seal(&many, &keys).is_none_or(|bytes| open(&bytes, &keys).is_none()));
     }
+
+    #[test]
+    fn peer_announcement_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-announcement", 1)
+            .postcard::<Datagram>("datagram")
+            .check();
+    }
 }

@@ -159,4 +159,15 @@ mod tests {
         append_numbered(&mut numbered, 5, b"abc");
         assert_eq!(numbered, [11, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, b'a', b'b', b'c']);
     }
+
+    #[test]
+    fn peer_frame_format_matches_its_fixtures() {
+        let (mut plain, mut numbered) = (*b"....body", Vec::new());
+        set_length(&mut plain);
+        append_numbered(&mut numbered, 7, b"body");
+        podium_formats::Format::new("peer-frame", 1)
+            .bytes("plain", plain)
+            .bytes("numbered", numbered)
+            .check();
+    }
 }

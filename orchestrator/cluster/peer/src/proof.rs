@@ -182,4 +182,11 @@ mod tests {
         assert_eq!(printable("\u{1b}[2Jn1\nok"), "2Jn1ok");
         assert_eq!(printable(&"x".repeat(500)).len(), NAME_BYTES_MAX);
     }
+
+    #[test]
+    fn peer_proof_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-proof", 1)
+            .postcard::<(Opening, Option<[u8; 32]>)>("opening")
+            .check();
+    }
 }

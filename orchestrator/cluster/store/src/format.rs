@@ -190,7 +190,7 @@ pub(crate) fn to_vec<T: Frozen>(value: &T) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FormatError, Frame, to_vec};
+    use super::*;
     use crate::format::v1::{Position, Vote};
 
     fn vote() -> Vote {
@@ -229,5 +229,42 @@ mod tests {
         let bytes = to_vec(&Newer(Position { term: 1, index: 2 }));
         let error = Frame::read(&bytes).unwrap().decode::<Vote>().unwrap_err();
         assert_eq!(error, FormatError::Unknown { kind: 16, version: 9 });
+    }
+
+    #[test]
+    fn store_files_format_matches_its_fixtures() {
+        podium_formats::Format::new("store-files", crate::FeatureLevel::SUPPORTED.0)
+            .postcard::<v1::Segment>("segment-1")
+            .postcard::<v1::Entry>("entry-1")
+            .postcard::<v1::Truncate>("truncate-1")
+            .postcard::<v1::Reset>("reset-1")
+            .postcard::<v1::Committed>("committed-1")
+            .postcard::<v1::Vote>("vote-1")
+            .postcard::<v1::Damage>("damage-1")
+            .postcard::<v1::SnapshotHead>("snapshot-head-1")
+            .postcard::<v1::SnapshotRecords>("snapshot-records-1")
+            .postcard::<v1::SnapshotOutcomes>("snapshot-outcomes-1")
+            .postcard::<v1::SnapshotEnd>("snapshot-end-1")
+            .postcard::<v2::Entry>("entry-2")
+            .postcard::<v3::Entry>("entry-3")
+            .postcard::<v3::Content>("content-3")
+            .postcard::<v3::Encrypted>("encrypted-3")
+            .postcard::<v3::Keys>("keys-3")
+            .check();
+    }
+
+    #[test]
+    fn peer_store_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-store", 2)
+            .postcard::<v1::AppendRequest>("append-request-1")
+            .postcard::<v1::VoteRequest>("vote-request-1")
+            .postcard::<v1::SnapshotPart>("snapshot-part-1")
+            .postcard::<v1::ReadIndexRequest>("read-index-request-1")
+            .postcard::<v1::ForwardRequest>("forward-request-1")
+            .postcard::<v1::TransferRequest>("transfer-request-1")
+            .postcard::<v1::Reply>("reply-1")
+            .postcard::<v2::AppendRequest>("append-request-2")
+            .postcard::<v2::ForwardRequest>("forward-request-2")
+            .check();
     }
 }

@@ -313,4 +313,9 @@ mod tests {
         assert!(bounds(range("10.244.0.0/31")).is_err());
         assert!(bounds(range("10.244.0.0/30")).is_ok());
     }
+
+    #[test]
+    fn pod_addresses_format_matches_its_fixtures() {
+        podium_formats::Format::new("pod-addresses", 1).json::<Addresses>("record").check();
+    }
 }

@@ -134,4 +134,12 @@ mod tests {
         assert_eq!(bytes(&Answer::Here { bytes: 300 }), [0, 0xac, 2]);
         assert_eq!(bytes(&Answer::NotHere), [1]);
     }
+
+    #[test]
+    fn peer_image_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-image", 1)
+            .postcard::<Ask>("request")
+            .postcard::<Answer>("response")
+            .check();
+    }
 }

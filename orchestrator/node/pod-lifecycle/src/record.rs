@@ -120,3 +120,13 @@ pub enum InstanceState {
     /// Ended.
     Exited(Exit),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_record_format_matches_its_fixtures() {
+        podium_formats::Format::new("pod-record", 1).postcard::<PodRecord>("record").check();
+    }
+}

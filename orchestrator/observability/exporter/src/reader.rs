@@ -173,4 +173,9 @@ mod tests {
         batch.add(Source::Machine("kernel"), vec![line]);
         assert!(batch.is_full());
     }
+
+    #[test]
+    fn exporter_bookmarks_format_matches_its_fixtures() {
+        podium_formats::Format::new("exporter-bookmarks", 1).json::<Bookmarks>("bookmarks").check();
+    }
 }

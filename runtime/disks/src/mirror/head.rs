@@ -122,10 +122,20 @@ fn bitmap(shape: Shape) -> [u8; BITMAP_HEAD_BYTES] {
 
 #[cfg(test)]
 mod tests {
-    use super::ranges;
+    use super::*;
 
     #[test]
     fn neighbouring_bits_are_one_range_and_those_behind_the_end_none() {
         assert_eq!(ranges(&[0b1000_0101, 0b1111_0011], 13), [0..=0, 2..=2, 7..=9, 12..=12]);
+    }
+
+    #[test]
+    fn replica_header_format_matches_its_fixtures() {
+        let shape = Shape { id: [7; 16], bytes: 1 << 30, width: 3 };
+        let block = superblock(shape, 0, EVENTS_AT_OPENING);
+        podium_formats::Format::new("replica-header", 1)
+            .bytes("superblock", &block[..288])
+            .bytes("bitmap", bitmap(shape))
+            .check();
     }
 }

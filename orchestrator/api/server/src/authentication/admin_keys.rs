@@ -151,4 +151,9 @@ mod tests {
         assert!(all.include(&key(1), &configured) && all.include(&key(49), &configured));
         assert_eq!(all.fingerprints(&configured).len(), ADMITTED_MAX);
     }
+
+    #[test]
+    fn admin_keys_format_matches_its_fixtures() {
+        podium_formats::Format::new("admin-keys", 1).json::<Administrators>("record").check();
+    }
 }

@@ -99,4 +99,9 @@ mod tests {
         let other = keys.sign_as("JWT", &said).expect("signed");
         assert_eq!(open(&keys, &other, 99), None, "the same words in another token");
     }
+
+    #[test]
+    fn dashboard_session_format_matches_its_fixtures() {
+        podium_formats::Format::new("dashboard-session", 1).json::<Pass>("claims").check();
+    }
 }

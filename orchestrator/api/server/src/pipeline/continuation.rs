@@ -93,4 +93,9 @@ mod tests {
             prop_assert_eq!(Continuation::parse(&continuation.print()), Ok(continuation));
         }
     }
+
+    #[test]
+    fn continue_token_format_matches_its_fixtures() {
+        podium_formats::Format::new("continue-token", 1).json::<super::Wire>("token").check();
+    }
 }

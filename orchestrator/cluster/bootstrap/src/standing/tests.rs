@@ -135,3 +135,13 @@ fn what_a_version_that_landed_has_written_is_read_for_ever() {
     assert_eq!(seat.list.voters(), [[9]]);
     assert_eq!(block_on(files.read_cluster()).expect("read"), Some(ClusterId(7)));
 }
+
+#[test]
+fn membership_files_format_matches_its_fixtures() {
+    podium_formats::Format::new("membership-files", 1)
+        .bytes("accepted-prefix", [VERSION])
+        .postcard::<MemberSet>("accepted")
+        .json::<Joined>("joined")
+        .json::<Seat>("seat")
+        .check();
+}

@@ -77,3 +77,11 @@ fn what_machines_answer_stays_as_it_is() {
     check(&Standing::Member(ClusterId(300)), &[b"\x01\xac\x02"]);
     check(&Standing::Worker(ClusterId(300)), &[b"\x02\xac\x02"]);
 }
+
+#[test]
+fn peer_meet_format_matches_its_fixtures() {
+    podium_formats::Format::new("peer-meet", 1)
+        .postcard::<Request>("request")
+        .postcard::<Reply>("response")
+        .check();
+}

@@ -88,3 +88,18 @@ impl Root {
 fn der(pem: &str) -> anyhow::Result<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(pem.as_bytes()).context("a certificate of the authority")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ca_keys_format_matches_its_fixtures() {
+        let record = r#"{"key":"new","certificate":"new","generation":2,"lineage":["cross"],
+            "others":[{"key":"old","certificate":"old","stage":{"retired":{"until":1}}}]}"#;
+        podium_formats::Format::new("ca-keys", 1)
+            .json::<Root>("key")
+            .json_sample::<podium_api::rotation::Ring<Root>>("record", record)
+            .check();
+    }
+}

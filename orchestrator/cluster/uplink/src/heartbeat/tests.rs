@@ -266,3 +266,11 @@ fn workers_of_a_large_cluster_beat_more_seldom_and_often_enough() {
     let longest = timings.beat * BEATS_APART_MAX;
     assert!(longest < timings.quiet && longest + Duration::from_secs(2) < timings.silence);
 }
+
+#[test]
+fn peer_beat_format_matches_its_fixtures() {
+    podium_formats::Format::new("peer-beat", 1)
+        .postcard::<Said>("request")
+        .postcard::<Noted>("response")
+        .check();
+}

@@ -315,3 +315,20 @@ impl Drop for Lane {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_trunk_format_matches_its_fixtures() {
+        let mut state = State::default();
+        for kind in [OPEN_CALLS, OPEN_BEATS, DATA, MORE, CLOSE] {
+            state.say(kind, 7, if kind == DATA { b"body" } else { b"" });
+        }
+        podium_formats::Format::new("peer-trunk", 1)
+            .bytes("frames", state.out.make_contiguous())
+            .bytes("window", (WINDOW_BYTES as u64).to_le_bytes())
+            .check();
+    }
+}

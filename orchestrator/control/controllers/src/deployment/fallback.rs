@@ -193,3 +193,13 @@ fn config_maps(set: &Set) -> BTreeSet<String> {
     let template = set.before.as_ref().and_then(|set| set.spec.template.as_ref());
     References::of(&json!(template.map(|template| &template.spec))).config_maps
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deployment_rollback_format_matches_its_fixtures() {
+        podium_formats::Format::new("deployment-rollback", 1).json::<Served>("annotation").check();
+    }
+}

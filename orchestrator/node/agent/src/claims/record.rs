@@ -162,4 +162,12 @@ mod tests {
         records.write(known).expect("a record");
         assert_eq!(fs::read(file).expect("a record"), bytes);
     }
+
+    #[test]
+    fn claim_record_format_matches_its_fixtures() {
+        podium_formats::Format::new("claim-record", 1)
+            .postcard::<Stored>("record")
+            .postcard::<Done>("progress")
+            .check();
+    }
 }

@@ -104,8 +104,7 @@ impl VolumeRecords {
 
 #[cfg(test)]
 mod tests {
-    use super::VolumeRecords;
-    use std::fs;
+    use super::*;
 
     #[test]
     fn first_form_of_the_record_is_read_for_ever() {
@@ -130,5 +129,10 @@ mod tests {
         assert!(records.drivers().is_empty());
         records.add([("v", "secret")].into_iter()).expect("a record");
         assert_eq!(VolumeRecords::open(dir.path()).drivers().len(), 1);
+    }
+
+    #[test]
+    fn mount_record_format_matches_its_fixtures() {
+        podium_formats::Format::new("mount-record", 1).postcard::<Stored>("record").check();
     }
 }

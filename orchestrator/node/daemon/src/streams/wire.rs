@@ -216,3 +216,18 @@ impl From<TerminalSize> for Up {
         Self::Size { columns: size.columns, rows: size.rows }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_streams_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-streams", 1)
+            .postcard::<Ask>("request")
+            .postcard::<Answer>("response")
+            .postcard::<Up>("input")
+            .postcard::<Down>("output")
+            .check();
+    }
+}

@@ -254,4 +254,15 @@ mod tests {
         let (ahead, error) = answers[0].clock.expect("its time");
         assert!(ahead.abs_diff(3_600_000) <= error + 1000, "{ahead} ms, give or take {error}");
     }
+
+    #[test]
+    fn peer_echo_format_matches_its_fixtures() {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
+        let datagram =
+            |kind| seal(Words { kind, round: 3, place: 4, size: 1400, time_milliseconds: 5 }, &key);
+        podium_formats::Format::new("peer-echo", 1)
+            .bytes("request", datagram(QUESTION))
+            .bytes("response", datagram(ANSWER))
+            .check();
+    }
 }

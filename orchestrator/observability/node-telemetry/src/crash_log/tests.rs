@@ -174,3 +174,11 @@ async fn who_cannot_keep_it_says_so() {
     let why = told.await.expect("it ends").expect("an answer");
     assert!(why.contains("os error"), "{why}");
 }
+
+#[test]
+fn peer_record_format_matches_its_fixtures() {
+    podium_formats::Format::new("peer-record", 1)
+        .postcard::<Said>("request")
+        .postcard::<Noted>("response")
+        .check();
+}

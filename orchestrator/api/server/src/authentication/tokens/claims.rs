@@ -62,3 +62,13 @@ impl Claims {
         self.aud.contains(&self.iss)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_claims_format_matches_its_fixtures() {
+        podium_formats::Format::new("token-claims", 1).json::<Claims>("claims").check();
+    }
+}

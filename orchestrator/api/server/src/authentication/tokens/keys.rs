@@ -311,4 +311,14 @@ mod tests {
         assert!(matches!(Keys::read(br#"{"keys":[]}"#), Err(KeyError::None)));
         assert!(matches!(Keys::read(&record[..record.len() - 1]), Err(KeyError::Unreadable(_))));
     }
+
+    #[test]
+    fn token_keys_format_matches_its_fixtures() {
+        let record = r#"{"keys":[{"private":"key","stage":{"signs":{"since":1}}}]}"#;
+        podium_formats::Format::new("token-keys", 1)
+            .json::<KeptKey>("key")
+            .json::<crate::rotation::Stage>("stage")
+            .json_sample::<Kept>("record", record)
+            .check();
+    }
 }

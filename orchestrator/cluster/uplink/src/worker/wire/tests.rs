@@ -57,3 +57,12 @@ fn what_a_voter_says_stays_as_it_is() {
     check(&News::Changes { revision: 300, changes }, said);
     check(&News::Members(list()), b"\x03\x01\xac\x02\x01\x05\x01\x09\x01");
 }
+
+#[test]
+fn peer_node_format_matches_its_fixtures() {
+    podium_formats::Format::new("peer-node", 1)
+        .postcard::<Ask>("request")
+        .postcard::<Answer>("response")
+        .postcard::<News>("event")
+        .check();
+}
